@@ -249,6 +249,9 @@ SNAPSHOT_MAX = 448 * MIB
 During a restore, a snapshot also contains the backup (`raft/restore.py`).
 """
 
+BACKUP_FILE_MAX = 2 * SNAPSHOT_MAX
+"""A larger file can't be a backup, whatever its framing takes, so a restore doesn't read it."""
+
 # RPC.
 RPC_CHUNK = 64 * KIB
 """Larger bodies are split into chunks of this size, so that they don't delay heartbeats."""
@@ -741,6 +744,9 @@ LOG_LINES_MAX = 10_000
 
 LOG_LINE_MAX = 64 * KIB
 """The size above which a log line's fields are truncated."""
+
+SHOWN_VALUE_MAX = 1 * MIB
+"""The size above which a log line, a span or an error shows only the class of a collection."""
 
 LOG_RECENT_MAX = 1000
 """The number of recent lines that a process retains for queries from other nodes."""

@@ -9,11 +9,13 @@ from pathlib import Path
 from signal import SIGTERM
 from typing import Any, BinaryIO
 
+from microos._base import limits
+from microos._base.encoding.text import read_bytes
 from microos._base.process.platform import sync_file
 from microos._cli.derived import custom
 from microos._cli.signals import signal_handlers
 from microos._cli.target import CommandTarget, click, confirm, location_type
-from microos.errors import IncompleteBackupError, StorageError
+from microos.errors import IncompleteBackupError, RejectedError, StorageError
 
 RESTORE_TIMEOUT = 30.0
 """The minimum timeout for `microos restore` in seconds, allowing for an election or two."""
@@ -89,7 +91,14 @@ def _open_private(path: str, flags: int) -> int:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--yes", "-y", is_flag=True, help="Don't ask for confirmation.")
 def restore(target: CommandTarget, file: Path, yes: bool, **options: Any) -> None:
-    data = file.read_bytes()
+    try:
+        data = read_bytes(file, limits.BACKUP_FILE_MAX, str(file))
+    except OSError as error:
+        raise StorageError(f"cannot read {file}: {error.strerror}") from error
+    except ValueError as error:
+        raise RejectedError(
+            f"the backup cannot be restored; nothing was changed: {error}"
+        ) from None
 
     def upload(*, is_preview: bool) -> Any:
         with target._replace(timeout=max(target.timeout, RESTORE_TIMEOUT)).client() as client:

@@ -139,6 +139,11 @@ def encode_backup(file: BackupFile, keyring: Keyring | None, nonce: bytes) -> by
     return data if keyring is None else keyring.encrypt_value(data, nonce, _CONTEXT)
 
 
+def may_be_backup(start: bytes, keyring: Keyring | None) -> bool:
+    """Return False if `decode_backup` would reject every file that starts with these bytes."""
+    return start.startswith(MAGIC) or (keyring is not None and start[0] in keyring.authorities())
+
+
 def decode_backup(data: bytes, keyring: Keyring | None, allow_unauthenticated: bool) -> BackupFile:
     """Authenticate and decode a backup.
 

@@ -22,7 +22,6 @@ from microos._base import limits
 from microos._base.python.arguments import require_seconds
 from microos._base.security.access import ADMIN
 from microos._base.values import UNTYPED
-from microos._base.values.literals import encode_literal
 from microos._endpoints.remote import (
     OPTION_TYPES,
     Caller,
@@ -346,9 +345,8 @@ class Node(NodeHandle):
         """
         messages = self._features.messages
         codec = messages.declared_codecs.get(topic, UNTYPED)
-        # Formatting the error's prefix costs about as much as encoding a small literal does.
-        literal = encode_literal(message) if codec is UNTYPED else None
-        data = literal or codec.encode_marked(message, f"cannot publish to {topic!r}")
+        where = f"cannot publish to {topic!r}"
+        data = codec.encode_marked(message, where, limit=limits.MESSAGE_MAX)
         return await in_node(messages.publish(topic, data))
 
     @overload

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any
 
+from microos._base import limits
 from microos._base.security.audit import AuditRecord
 from microos._base.values import UNTYPED
 from microos.config._messages import ConfigCommand
@@ -131,4 +132,4 @@ def _overlaps(error: ConfigErrorDetail, path: str) -> bool:
 def encode_value(path: str, value: Any) -> bytes:
     if isinstance(value, StoredValue):
         return bytes(value)
-    return UNTYPED.encode(value, f"config {path!r}", "document")
+    return UNTYPED.encode(value, f"config {path!r}", "document", limits.DOCUMENT_MAX)

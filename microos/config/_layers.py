@@ -21,6 +21,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import encode_in_order
 from microos._base.values.shapes import Shape
+from microos._base.values.sizes import is_larger
 from microos._base.values.tags import UNSET, is_tag, mark_as_set
 from microos.config._secrets import is_encrypted
 from microos.config._state_machine import count_values, is_plain
@@ -210,6 +211,8 @@ def _check_name(name: str) -> None:
 
 def _encode_document(name: str, value: Any) -> bytes:
     try:
+        if is_larger(value, 2 * limits.DOCUMENT_MAX):
+            raise ValueError(f"document {name!r} exceeds the limit of {limits.DOCUMENT_MAX} bytes")
         # The source may contain other types, such as dates.
         plain = msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True)
         data = encode_in_order(plain)

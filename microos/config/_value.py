@@ -342,7 +342,7 @@ class ConfigValue(Handle, Generic[T]):
         return None
 
     def _encoded(self, value: T) -> bytes:
-        return self._codec.encode(value, f"config {self._path!r}", "document")
+        return self._codec.encode(value, f"config {self._path!r}", "document", limits.DOCUMENT_MAX)
 
 
 CHECK_ENDPOINT = "microos.config.faults"

@@ -491,7 +491,9 @@ class Table(Handle, Generic[T]):
 
     def _encode(self, id: str, value: T) -> str:
         """Encode a value as JSON, checking that it can be decoded as the table's type."""
-        data = self._codec.encode_marked(value, f"table {self.name!r}, record {id!r}", "json")
+        data = self._codec.encode_marked(
+            value, f"table {self.name!r}, record {id!r}", "json", limits.DB_DATA_MAX
+        )
         return self._within_limit(id, data)
 
     def _merge(self, row: StoredRow, data: str) -> str:

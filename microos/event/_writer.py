@@ -363,7 +363,7 @@ class EventWriter:
                 )
         else:
             codec = self._messages.declared_codecs.get(topic, codec)
-            data = codec.encode_marked(value, f"topic {topic!r}")
+            data = codec.encode_marked(value, f"topic {topic!r}", limit=limits.EVENT_MAX)
         if len(data) > limits.EVENT_MAX:
             raise LimitError(
                 f"cannot publish to {topic!r}: event size ({len(data)} bytes) exceeds the limit "

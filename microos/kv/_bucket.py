@@ -434,7 +434,8 @@ class Bucket(Handle, Generic[T]):
             TypeError: If the value doesn't match the bucket's type.
             LimitError: If the encoded value is too large.
         """
-        data = self._codec.encode_marked(value, f"bucket {self.name!r}, key {key!r}")
+        where = f"bucket {self.name!r}, key {key!r}"
+        data = self._codec.encode_marked(value, where, limit=limits.KV_VALUE_MAX)
         if unknown is not None:
             data = self._codec.add_unknown_fields(unknown, value, data)
         if previous:

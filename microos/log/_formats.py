@@ -22,7 +22,13 @@ from microos._base import limits
 from microos._base.addresses.urls import redact_urls
 from microos._base.failures.exceptions import redact_pydantic_input
 from microos._base.telemetry.identity import identity
-from microos._base.telemetry.log_record import LogRecord, escape_for_terminal, escape_line, safe_str
+from microos._base.telemetry.log_record import (
+    LogRecord,
+    escape_for_terminal,
+    escape_line,
+    is_too_large_to_show,
+    safe_str,
+)
 from microos._base.telemetry.span_recorder import current_span
 from microos.log._logger import StructuredMessage, format_message, level_number
 
@@ -150,6 +156,8 @@ def snapshot_record(record: logging.LogRecord) -> logging.LogRecord:
 def snapshot_value(value: Any) -> Any:
     if type(value) in IMMUTABLE:
         return value
+    if is_too_large_to_show(value):
+        return safe_str(value)
     try:
         return msgspec.to_builtins(value)
     except Exception:  # User-defined types can raise anything.
@@ -338,7 +346,7 @@ def _to_scalar(value: Any) -> Any:
     """Convert a value to a string, number or boolean, without ever raising."""
     if isinstance(value, int):
         return value if -(1 << 63) <= value < 1 << 64 else str(value)
-    if isinstance(value, str):
+    if isinstance(value, str) or is_too_large_to_show(value):
         return safe_str(value)
     try:
         return msgspec.json.encode(value).decode()

@@ -27,7 +27,7 @@ from time import monotonic, time
 from types import FrameType, TracebackType
 from typing import Any, NoReturn
 
-from microos._base.telemetry.log_record import format_value, safe_str
+from microos._base.telemetry.log_record import format_value, is_too_large_to_show, safe_str
 
 ExceptionInfo = (
     tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
@@ -80,9 +80,18 @@ def level_number(level: str) -> int:
 def format_message(text: object, arguments: Any) -> str:
     """Return `text % arguments`, or a description of the problem if formatting fails."""
     try:
+        if type(arguments) is tuple:
+            arguments = tuple([_printable(each) for each in arguments])
+        elif is_too_large_to_show(arguments):  # `logging` unpacks a lone mapping.
+            return f"{safe_str(text)} with {safe_str(arguments)}"
         return f"{str(text) % arguments}"
     except Exception as error:
         return f"{safe_str(text)} with {safe_str(arguments)}: {safe_str(error)}"
+
+
+def _printable(argument: object) -> object:
+    is_scalar = type(argument) in (str, int, float)  # This test only saves time.
+    return argument if is_scalar or not is_too_large_to_show(argument) else safe_str(argument)
 
 
 class CallSite:

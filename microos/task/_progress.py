@@ -19,7 +19,7 @@ def encode_progress(value: Any) -> bytes:
     """Return a value as masked JSON. Raise `TypeError` or `ValueError` if it can't be stored."""
     if value is None:
         return b""
-    packed = UNTYPED.encode(value, "the progress data")
+    packed = UNTYPED.encode(value, "the progress data", limit=limits.TASK_PROGRESS_DATA_MAX)
     # `mask` needs the secrets' digests, which a marker lists. The marked value isn't used.
     digests, _ = split_marker(add_marker(packed, UNTYPED.secrets_in(value)))
     plain = to_jsonable(mask(UNTYPED.decode(packed), digests))

@@ -542,7 +542,7 @@ def _return_type(function: Any) -> Any:
 
 def _encode_result(value: Any, codec: Codec[Any], subject: str) -> tuple[bytes, Any]:
     """Return a result as it is stored, and as every attempt receives it."""
-    data = codec.encode(value, f"the result of {subject}")
+    data = codec.encode(value, f"the result of {subject}", limit=limits.TASK_VALUE_MAX)
     result = codec.decode(data)
     # Comparing the reprs lets a NaN through, which doesn't equal itself.
     if codec.hint is Any and result != value and repr(result) != repr(value):

@@ -235,6 +235,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
             headers={name.lower(): value for name, value in self.headers.items()},
             names=path_parameters,
             query=dict(parse_qsl(query, keep_blank_values=True)),
+            caller=credential.caller,
         )
         route.endpoint.admit(request, credential)
 

@@ -126,10 +126,17 @@ async def restore(
     Example:
         microos restore /backups/monday
     """
-    if len(caller.upload) + len(data) > 2 * limits.SNAPSHOT_MAX:
+    if len(caller.upload) + len(data) > limits.BACKUP_FILE_MAX:
         raise LimitError("the file is too large to be a microos backup")
+    from microos._node.backup_file import may_be_backup
+
+    # Don't collect the rest of some other file. Its start alone gets the same rejection below.
     caller.upload += data
-    if not is_last:
+    start = bytes(caller.upload[: limits.KIB])
+    is_hopeless = len(start) == limits.KIB and not may_be_backup(
+        start, features_of(node).kernel.keyring
+    )
+    if not is_last and not is_hopeless:
         return Restored([])
     contents = bytes(caller.upload)
     caller.upload.clear()

@@ -33,6 +33,7 @@ from microos._admin.operations import operations
 from microos._admin.parameters import UnixTime
 from microos._admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._admin.web.guard import NO_ACCOUNT, OWNER, ApiCredential, check_scope
+from microos._admin.web.pacing import paced
 from microos._admin.web.responses import (
     HEADERS,
     MissingNode,
@@ -157,6 +158,8 @@ class ApiRequest(NamedTuple):
     """The path parameters, still percent-encoded."""
     query: Mapping[str, str]
     body: bytes = b""
+    caller: str = ""
+    """Whose share the request uses (`shares.py`)."""
 
 
 @dataclass
@@ -261,7 +264,7 @@ class OperationEndpoint:
 
     def subscribe(self, request: ApiRequest) -> StreamReader:
         caller = HttpCaller.from_request(self._get_node(), request)
-        return StreamReader(self._operation, caller, self._arguments(request))
+        return StreamReader(self._operation, caller, self._arguments(request), request.caller)
 
     def _arguments(self, request: ApiRequest) -> dict[str, Any]:
         self._reject_unused(request)
@@ -317,7 +320,10 @@ class OperationEndpoint:
             name, format = operation.encodes
             arguments[name] = EncodedValue(arguments[name], format)
         caller = HttpCaller.from_request(self._get_node(), request)
-        result, meta = caller.wait_for(self._invoke(caller, arguments))
+        call = self._invoke(caller, arguments)
+        result, meta = caller.wait_for(
+            paced(call, request.caller, caller.clock) if is_read else call
+        )
 
         # CloudEvents have a format of their own, without our envelope.
         if operation.cloudevents and is_read:
@@ -470,7 +476,9 @@ class StreamReader:
 
     _STARTED = object()
 
-    def __init__(self, operation: AdminOperation, caller: HttpCaller, arguments: Arguments) -> None:
+    def __init__(
+        self, operation: AdminOperation, caller: HttpCaller, arguments: Arguments, account: str = ""
+    ) -> None:
         self._operation = operation
         self._caller = caller
         self._arguments = arguments
@@ -478,6 +486,7 @@ class StreamReader:
         self._sender, self._receiver = trio.open_memory_channel[Any](STREAM_BUFFER)
         caller.send = self._sender.send
         caller.started = partial(self._sender.send, self._STARTED)
+        self._account = account
         self.cancel = front_ends_of(caller.node).portal.send(self._produce(), lambda: None).cancel
 
     def read(self, timeout: float) -> bytes:
@@ -505,7 +514,8 @@ class StreamReader:
     async def _produce(self) -> None:
         with self._sender:
             try:
-                await self._operation.invoke(self._caller, self._arguments)
+                stream = self._operation.invoke(self._caller, self._arguments)
+                await paced(stream, self._account, self._caller.clock)
             except Exception as error:
                 self._error = error
 

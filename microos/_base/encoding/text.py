@@ -9,9 +9,12 @@ never quotes the input, which may be a secret.
 Threads: any.
 """
 
+import io
 import os
 import re
 from typing import BinaryIO
+
+from microos._base import limits
 
 Readable = str | os.PathLike[str] | BinaryIO
 """A path, or a stream that is already open."""
@@ -48,8 +51,12 @@ def read_bytes(source: Readable, size_max: int, name: str) -> bytes:
                 os.fstat(file.fileno()).st_size <= size_max
             ):  # A pipe or a device claims to be empty.
                 return read_bytes(file, size_max, name)
-    elif len(data := source.read(size_max + 1)) <= size_max:
-        return data
+    else:
+        # `read` allocates all that it is asked for, and returns less only at the end.
+        data = io.BytesIO()
+        while (wanted := min(limits.MIB, size_max + 1 - data.tell())) > 0:
+            if data.write(source.read(wanted)) < wanted:
+                return data.getvalue()
     raise ValueError(f"{name} is larger than {size_max} bytes, which is the limit")
 
 

@@ -22,8 +22,10 @@ from typing import Any, Literal
 
 import msgspec
 
+from microos._base import limits
 from microos._base.addresses.urls import redact_urls
 from microos._base.failures.exceptions import redact_pydantic_input
+from microos._base.values.sizes import is_larger
 from microos.errors import MicroosError
 
 NAMES_MAX = 4096
@@ -189,7 +191,20 @@ def describe_error(error: BaseException, length: int) -> str:
     return f"{name}: {safe_excerpt(error, length)}"[:length]
 
 
+def is_too_large_to_show(value: Any) -> bool:
+    """Return whether a value has so many items, or repeats them so often, that it isn't printed."""
+    try:
+        return is_larger(value, limits.SHOWN_VALUE_MAX)
+    except Exception:  # Its attributes may raise anything, and `repr` can cope with a cycle.
+        return False
+
+
 def _str_or_placeholder(value: Any) -> str:
+    # A class with a `__str__` of its own chooses what to show, but pydantic's shows every field.
+    cls: Any = type(value)
+    shows_all = cls.__str__ is object.__str__ or hasattr(cls, "__pydantic_fields__")
+    if shows_all and is_too_large_to_show(value):
+        return f"<{cls.__name__} of more than {limits.SHOWN_VALUE_MAX} bytes>"
     try:
         return str(value)
     except Exception as error:
@@ -226,7 +241,7 @@ def format_value(value: Any) -> str:
             return "yes" if value else "no"
         case float():
             return f"{value:g}"
-        case list():
+        case list() if not is_too_large_to_show(value):
             return _format_list(value)
     text = safe_str(value)
     # Strings may come from other nodes, so quote them where necessary to prevent log injection.

@@ -13,6 +13,8 @@ An update keeps the stored fields that its type doesn't know (`unknown_fields.py
 
 Invariants:
 
+- A value that is far too large is refused before it is written, because shared references multiply
+  it (`sizes.py`).
 - A codec runs application code (validators, properties, `__post_init__`), so it must be called in
   the application's thread, never in the node's thread.
 - Error messages include the location and type of an invalid value, but never the value itself.

@@ -13,6 +13,7 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos._base.python.extras import missing_extra
 from microos._base.values.columns import ColumnWriter, is_unchanged
@@ -34,12 +35,13 @@ from microos._base.values.secrets import (
     without_marker,
 )
 from microos._base.values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of
+from microos._base.values.sizes import is_larger
 from microos._base.values.skeleton import Skeleton, exceeds, skeleton_of
 from microos._base.values.tags import MARKER, UNSET, has_only_unset_tags, resolve_tags
 from microos._base.values.unknown_fields import UnknownFields
 from microos._base.values.unset import validate_models
 from microos._base.values.writer import Format, ValueWriter, differences, has_post_init, sightings
-from microos.errors import MicroosError
+from microos.errors import LimitError, MicroosError
 
 T = TypeVar("T")
 
@@ -60,6 +62,13 @@ _COMPARE_BY_COLUMN_BYTES = 512
 
 _MARKER_START = MARKER[0]
 """Searching for a single byte is several times faster, and rules out tags in most values."""
+
+_PRIMITIVES = frozenset(PRIMITIVES)
+
+_SIZE_MARGIN = limits.MIB
+"""A value that exceeds its limit by less is encoded, so that the error can state its exact size."""
+
+_TOO_DEEP = "the value contains a circular reference or is nested too deeply"
 
 _LOSSY_ROUND_TRIP = (
     "the value does not survive a serialization round trip; make sure that validators are "
@@ -215,18 +224,28 @@ class Codec(Generic[T]):
 
     # Encoding.
 
-    def encode(self, value: T, where: str = "", format: Format = "msgpack") -> bytes:
+    def encode(
+        self,
+        value: T,
+        where: str = "",
+        format: Format = "msgpack",
+        limit: int = limits.RPC_BODY_MAX,
+    ) -> bytes:
         """Validate a value and return its encoding.
 
         Args:
             where: The value's destination, as a prefix for error messages.
+            limit: The size that the destination accepts. The caller still has to check the result.
 
         Raises:
             TypeError: If the value is not of the declared type, or doesn't survive a round trip.
                 The cause is an `InvalidValueError`.
+            LimitError: If the value is so far beyond `limit` that it isn't safe to encode.
         """
         if self.hint is Any and format == "msgpack" and (data := encode_literal(value)):
             return data
+        if type(value) not in _PRIMITIVES:
+            self._check_size(value, where, limit)
         try:
             if isinstance(value, EncodedValue):
                 encoded, value = value, value.value
@@ -241,10 +260,12 @@ class Codec(Generic[T]):
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
 
-    def encode_marked(self, value: T, where: str, format: Format = "msgpack") -> bytes:
+    def encode_marked(
+        self, value: T, where: str, format: Format = "msgpack", limit: int = limits.RPC_BODY_MAX
+    ) -> bytes:
         """Like `encode`, but add a secret marker if necessary. Read it with `decode_marked`."""
         latest_sighting = sightings.latest
-        data = self.encode(value, where, format)
+        data = self.encode(value, where, format, limit)
         if sightings.latest is latest_sighting and not self.declares_secrets:
             return data
         secrets = self.secrets_in(value.value if isinstance(value, EncodedValue) else value)
@@ -259,7 +280,12 @@ class Codec(Generic[T]):
         Raises:
             TypeError: If the value can't be encoded, or doesn't survive a round trip.
             InvalidValueError: If a dict or an ORM object passed in place of a record is invalid.
+            LimitError: If the value is far too large for a call.
         """
+        if self.hint is Any and format == "msgpack" and (literal := encode_literal(value)):
+            return literal
+        if type(value) not in _PRIMITIVES:
+            self._check_size(value, where, limits.RPC_BODY_MAX)
         try:
             data = self._write(value, format, allows_substitutes=False)
             if self._may_change:
@@ -275,6 +301,20 @@ class Codec(Generic[T]):
             return self._round_trip(value, format).data
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
+
+    def _check_size(self, value: Any, where: str, limit: int) -> None:
+        try:
+            try:
+                is_too_large = is_larger(value, limit + _SIZE_MARGIN, self.shape)
+            except RecursionError:
+                raise InvalidValueError(_TOO_DEEP) from None
+        except InvalidValueError as error:
+            raise self._wrong_type(where, value, error) from error
+        if is_too_large:
+            raise LimitError(
+                f"{where or 'a value'}: the size exceeds the limit of {limit} bytes, counting an "
+                "object each time that it occurs; split the value into smaller ones"
+            )
 
     def secrets_in(self, value: Any) -> list[Any]:
         """Return the contents of the secrets, such as a `SecretStr`, in a value that encodes."""
@@ -292,7 +332,9 @@ class Codec(Generic[T]):
 
         Raises:
             TypeError: If the value is not of the declared type.
+            LimitError: If the value is far too large for a call.
         """
+        self._check_size(value, where, limits.RPC_BODY_MAX)
         try:
             validated = self._round_trip(value, "msgpack", needs_decoded=True).decoded
         except InvalidValueError as error:
@@ -382,9 +424,7 @@ class Codec(Generic[T]):
         try:
             plain = writer.write(value, self.shape)
         except RecursionError:
-            raise InvalidValueError(
-                "the value contains a circular reference or is nested too deeply"
-            ) from None
+            raise InvalidValueError(_TOO_DEEP) from None
         try:
             return _PACK[format](plain)
         except ENCODE_ERRORS as error:

@@ -6,9 +6,9 @@ themselves, so they need neither shapes nor a trial decoding. The bytes are thos
 Threads: any.
 """
 
-from itertools import repeat
 from typing import Any
 
+from microos._base import limits
 from microos._base.encoding.codec import ENCODE_ERRORS, encode_in_order
 from microos._base.values.shapes import PRIMITIVES
 from microos._base.values.tags import PREFIX
@@ -24,33 +24,61 @@ TUPLE_HEADER = encode_in_order({_TUPLE: None}).removesuffix(encode_in_order(None
 
 
 def encode_literal(value: Any) -> bytes | None:
-    """Return a literal's MessagePack, or None if the value needs a `ValueWriter`."""
+    """Return a literal's MessagePack, or None if the value needs a `ValueWriter`.
+
+    We also give up once we have passed a million items and characters. That spares an
+    ordinary literal the separate pass of `sizes.py`.
+    """
     try:
-        return encode_in_order(_to_plain(value, 0))
+        return encode_in_order(
+            value if type(value) in _PRIMITIVES else _to_plain(value, 0, [limits.MIB])
+        )
     except ENCODE_ERRORS:
         return None
 
 
-def _to_plain(value: Any, depth: int) -> Any:
-    """Return a literal with its tuples wrapped in tags, or raise if it needs `ValueWriter`."""
+def _to_plain(value: Any, depth: int, room: list[int]) -> Any:
+    """Return a collection with its tuples wrapped in tags, or raise if it isn't a small literal.
+
+    Args:
+        room: Holds the number of items and characters that may still follow.
+    """
     cls = type(value)
-    if cls in _PRIMITIVES:
-        return value
     if depth > DEPTH_MAX:
         raise ValueError("the value is nested too deeply")
 
-    if cls is tuple or cls is list:
+    plain = value
+    size = 0
+    if cls is dict:
+        for key, item in value.items():
+            if type(key) is not str or key.startswith(PREFIX):
+                raise TypeError("the key may need a tag")
+            size += len(key)
+            if (kind := type(item)) is str or kind is bytes:
+                size += len(item)
+            elif kind not in _PRIMITIVES and (new := _to_plain(item, depth + 1, room)) is not item:
+                plain = dict(value) if plain is value else plain
+                plain[key] = new
+    elif cls is tuple or cls is list:
         for item in value:
-            if type(item) not in _PRIMITIVES:  # Otherwise, there is no need for a copy.
-                value = list(map(_to_plain, value, repeat(depth + 1)))
+            if (kind := type(item)) is str or kind is bytes:
+                size += len(item)
+            elif kind not in _PRIMITIVES:
+                plain, size = _items_to_plain(value, depth + 1, room), 0
                 break
-        return {_TUPLE: value} if cls is tuple else value
-
-    if cls is not dict:
+    else:
         raise TypeError("the value is not a literal")
-    plain = {}
-    for key, item in value.items():
-        if type(key) is not str or key.startswith(PREFIX):
-            raise TypeError("the key may need a tag")
-        plain[key] = item if type(item) in _PRIMITIVES else _to_plain(item, depth + 1)
+
+    room[0] -= size + len(value)
+    if room[0] < 0:
+        raise ValueError("the value is too large")
+    return {_TUPLE: plain} if cls is tuple else plain
+
+
+def _items_to_plain(items: Any, depth: int, room: list[int]) -> list[Any]:
+    plain = []
+    for item in items:
+        if (kind := type(item)) is str or kind is bytes:
+            room[0] -= len(item)
+        plain.append(item if kind in _PRIMITIVES else _to_plain(item, depth, room))
     return plain

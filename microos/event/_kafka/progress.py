@@ -20,6 +20,7 @@ from operator import attrgetter
 
 import msgspec
 
+from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.limits import MIB
 from microos.event._groups.commands import PartitionProgress, UnackedEvent
@@ -153,7 +154,9 @@ def origin_of(text: str | None) -> CommitOrigin | None:
 def _decode_metadata(text: str | None) -> _OffsetMetadata | None:
     if text and text.startswith(MARK):
         with suppress(*DECODE_ERRORS, ValueError, zlib.error):
-            data = zlib.decompress(b64decode(text.removeprefix(MARK)))
+            # Any client of the broker can commit metadata. If it is cut short, it doesn't decode.
+            compressed = b64decode(text.removeprefix(MARK))
+            data = zlib.decompressobj().decompress(compressed, limits.FRAME_MAX)
             return msgspec.msgpack.decode(data, type=_OffsetMetadata)
     return None
 

@@ -54,7 +54,7 @@ def fingerprint(value: object) -> bytes:
         TypeError: If the value contains an unsupported object or a reference cycle.
     """
     try:
-        return _digest(value)
+        return _Digests()(value)
     except RecursionError:
         raise TypeError("the value contains a circular reference or is nested too deeply") from None
 
@@ -64,15 +64,26 @@ def qualified_name(thing: Any) -> str:
     return f"{importable_name(thing.__module__)}.{thing.__qualname__}"
 
 
-def _digest(value: object) -> bytes:
-    digest = sha256()
-    for part in (qualified_name(type(value)), *_parts(value)):
-        data = part.encode(errors="surrogatepass") if isinstance(part, str) else part
-        digest.update(b"%d:%b" % (len(data), data))
-    return digest.digest()
+class _Digests:
+    """Hashes the parts of one value, each only once, however often the value refers to it."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, tuple[bytes, object]] = {}
+        """Each part's digest by its `id`. Holding the part keeps its `id` unique."""
+
+    def __call__(self, value: object) -> bytes:
+        if known := self._known.get(id(value)):
+            return known[0]
+        digest = sha256()
+        for part in (qualified_name(type(value)), *_parts(value, self)):
+            data = part.encode(errors="surrogatepass") if isinstance(part, str) else part
+            digest.update(b"%d:%b" % (len(data), data))
+        result = digest.digest()
+        self._known[id(value)] = result, value
+        return result
 
 
-def _parts(value: Any) -> Iterator[str | bytes]:
+def _parts(value: Any, digest_of: _Digests) -> Iterator[str | bytes]:
     """Yield everything that distinguishes a value from others of its class."""
     if value is None:
         return
@@ -81,7 +92,7 @@ def _parts(value: Any) -> Iterator[str | bytes]:
         if is_declared:
             yield value._name_
         else:  # A composite flag, or a pseudo-member that `_missing_` has created.
-            yield _digest(value._value_)
+            yield digest_of(value._value_)
         return
     if isinstance(value, type):
         yield qualified_name(value)
@@ -91,7 +102,7 @@ def _parts(value: Any) -> Iterator[str | bytes]:
         return
 
     # Any other value consists of built-in contents, such as a list's items, and of attributes.
-    contents = _contents(value)
+    contents = _contents(value, digest_of)
     fields = _field_names(value)
     if contents is not None:
         yield contents
@@ -103,10 +114,10 @@ def _parts(value: Any) -> Iterator[str | bytes]:
             f"{type(value).__qualname__} objects are not supported; pass plain "
             "data, a dataclass or a pydantic model"
         )
-    yield from map(_digest, _attributes(value, fields or []))
+    yield from map(digest_of, _attributes(value, fields or []))
 
 
-def _contents(value: Any) -> str | bytes | None:
+def _contents(value: Any, digest_of: _Digests) -> str | bytes | None:
     """Return the state that isn't stored in attributes, or None if the class has none that we know.
 
     This calls the methods of the base class, because a subclass may have overridden them.
@@ -125,9 +136,9 @@ def _contents(value: Any) -> str | bytes | None:
         text: str = base.__repr__(value)
         return text
     if isinstance(value, _COLLECTIONS):
-        return _collection_contents(value)
+        return _collection_contents(value, digest_of)
     if isinstance(value, MappingProxyType):
-        return _digest(gc.get_referents(value))  # The only way to access the wrapped mapping.
+        return digest_of(gc.get_referents(value))  # The only way to access the wrapped mapping.
     if isinstance(value, UUID):
         return hex(value.int)
     if isinstance(value, PurePath):
@@ -137,9 +148,9 @@ def _contents(value: Any) -> str | bytes | None:
     if hasattr(value, "__pydantic_fields_set__"):
         # A model instance loaded by an ORM may lack some of these attributes.
         names = ("__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
-        return _digest([getattr(value, name, None) for name in names])
+        return digest_of([getattr(value, name, None) for name in names])
     if hasattr(value, "get_secret_value"):
-        return _digest(value.get_secret_value())
+        return digest_of(value.get_secret_value())
     return None
 
 
@@ -150,15 +161,15 @@ def _time_contents(value: datetime | time) -> str:
     return f"{base.isoformat(value)} {value.isoformat()} {value.fold} {zone}"
 
 
-def _collection_contents(value: Any) -> bytes:
+def _collection_contents(value: Any, digest_of: _Digests) -> bytes:
     base = _base_among(_COLLECTIONS, value)
     if base in (OrderedDict, dict):
-        return b"".join(map(_digest, base.items(value)))
-    digests = map(_digest, base.__iter__(value))
+        return b"".join(map(digest_of, base.items(value)))
+    digests = map(digest_of, base.__iter__(value))
     if base in (set, frozenset):
         return b"".join(sorted(digests))  # A set's own order differs from process to process.
     if base is deque:
-        return _digest(value.maxlen) + b"".join(digests)
+        return digest_of(value.maxlen) + b"".join(digests)
     return b"".join(digests)
 
 

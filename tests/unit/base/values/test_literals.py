@@ -25,7 +25,7 @@ LITERALS = st.recursive(
 def test_a_literal_has_the_bytes_that_the_writer_gives_it(value: Any) -> None:
     data = encode_literal(value)
 
-    assert data == UNTYPED.encode_argument(value, "a value")
+    assert data == UNTYPED._write(value, "msgpack", allows_substitutes=False)
     assert repr(UNTYPED.decode(data)) == repr(value)
 
 

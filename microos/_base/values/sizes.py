@@ -1,0 +1,146 @@
+"""Finds out whether a value is too large to encode or print, without expanding it.
+
+Encoders and `repr` write an object once for each reference to it. Forty lists that each hold the
+next one twice take 3 KB of memory, and a terabyte once they are written. So does a long string that
+a list repeats a million times. Checking the length of the output would come too late.
+
+The measured size is a lower bound, so that nothing that fits is refused. It counts a byte for each
+item and character, and skips undeclared fields and whatever a custom serializer writes.
+
+Threads: any.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection
+from functools import lru_cache
+from itertools import chain, repeat
+from typing import Any
+
+from microos._base.values.shapes import ANY, SCALARS, WHOLE_MODEL, Shape, shape_of_value
+from microos._base.values.writer import member_for
+
+_COLUMN_MIN = 16
+"""The length below which it is cheaper to measure values one by one."""
+
+_STRINGS = frozenset((str, bytes, bytearray))
+_NUMBERS = frozenset((type(None), bool, int, float))
+_ARRAYS = (list, tuple, set, frozenset, deque)
+
+_Known = dict[tuple[int, Shape], tuple[int, object]]
+"""The size of each part by its `id` and declared shape. Holding the part keeps its `id` unique."""
+
+
+def is_larger(value: Any, limit: int, shape: Shape = ANY) -> bool:
+    """Return True if encoding a value as `shape` is certain to take more than `limit` bytes.
+
+    Raises:
+        RecursionError: If the value is circular, or nested too deeply.
+    """
+    return _size_of_one(value, shape, limit, {}) > limit
+
+
+def _size(values: Collection[Any], shape: Shape, room: int, known: _Known) -> int:
+    """Return the size of some values, or any number above `room` as soon as they exceed that."""
+    size = len(values)
+
+    # As in `columns.py`, many values of one class are left to compiled loops. Those would expand
+    # an object that occurs twice, so such a column is measured one by one, like a short one.
+    if size >= _COLUMN_MIN:
+        classes = set(map(type, values))
+        if classes <= _STRINGS:
+            return size + sum(map(len, values))
+        if all(cls not in _STRINGS and issubclass(cls, SCALARS) for cls in classes):
+            return size
+        if len(classes) == 1 and len(set(map(id, values))) == size:
+            return size + _size_of_column(list(values), shape, room - size, known)
+
+    for value in values:
+        cls = type(value)
+        if cls in _STRINGS:
+            size += len(value)
+        elif cls not in _NUMBERS:
+            key = id(value), shape
+            if key not in known:
+                known[key] = _size_of_one(value, shape, room - size, known), value
+            size += known[key][0]
+            if size > room:
+                break
+    return size
+
+
+def _size_of_one(value: Any, shape: Shape, room: int, known: _Known) -> int:
+    """Like `_size_of_column`, with shortcuts for the most common values."""
+    cls = type(value)
+    if shape is ANY:
+        if cls is dict:
+            return _size(value, ANY, room, known) + _size(value.values(), ANY, room, known)
+        if cls is list or cls is tuple:
+            return _size(value, ANY, room, known)
+    elif cls is shape.cls and shape.kind == "record" and cls is not dict:
+        size = 0
+        for name, part in _written_attributes(shape):
+            item = getattr(value, name, None)
+            if type(item) is str:
+                size += len(item)
+            elif type(item) not in _NUMBERS and not issubclass(type(item), SCALARS):
+                size += _size((item,), part, room - size, known)
+            elif type(item) in _STRINGS:
+                size += len(item)
+        return size + 1
+    return _size_of_column([value], shape, room, known)
+
+
+def _size_of_column(values: list[Any], declared: Shape, room: int, known: _Known) -> int:
+    """Return the size of what is inside distinct values of one class."""
+    first = values[0]
+    cls = type(first)  # Not `isinstance`, which would evaluate Django's lazy objects.
+    shape = declared.unwrapped
+    if shape.kind == "union":
+        shape = member_for(first, shape) or ANY
+    if shape.kind == "custom" or issubclass(cls, SCALARS):
+        return 0
+
+    columns: list[tuple[Collection[Any], Shape]]
+    if issubclass(cls, _ARRAYS):
+        if shape.kind == "tuple" and set(map(len, values)) == {len(shape.parts)}:
+            columns = list(zip(zip(*values, strict=True), shape.parts, strict=True))
+        else:
+            items = first if len(values) == 1 else list(chain.from_iterable(values))
+            return _size(items, shape.parts[0] if shape.kind == "list" else ANY, room, known)
+    elif issubclass(cls, dict) and shape.kind == "record":
+        columns = [
+            ([each[key] for each in values if key in each], field.shape)
+            for key, field in shape.fields.items()
+        ]
+    elif issubclass(cls, dict):
+        key_shape, item_shape = shape.parts if shape.kind == "dict" else (ANY, ANY)
+        columns = [
+            (list(chain.from_iterable(values)), key_shape),
+            (list(chain.from_iterable(map(dict.values, values))), item_shape),
+        ]
+    elif shape.kind == "record" and not issubclass(cls, shape.instance_of):
+        return 0  # This stands in for a record, and reading its attributes may run queries.
+    else:
+        record = shape if shape.kind == "record" else shape_of_value(first)
+        columns = [
+            (list(map(getattr, values, repeat(name), repeat(None))), part)
+            for name, part in _written_attributes(record)
+        ]
+
+    size = 0
+    for column, part in columns:
+        size += _size(column, part, room - size, known)
+    return size
+
+
+@lru_cache(1024)
+def _written_attributes(record: Shape) -> list[tuple[str, Shape]]:
+    """Return the name and the shape of each attribute that is written as it is."""
+    serialized = record.fields_with_serializers
+    if WHOLE_MODEL in serialized:
+        return []
+    fields = [(each.name, each.shape) for each in record.sent_fields if each.name not in serialized]
+    has_extras = record.is_model and record.cls.model_config.get("extra") == "allow"
+    return [*fields, ("__pydantic_extra__", ANY)] if has_extras else fields

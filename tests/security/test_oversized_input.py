@@ -1,0 +1,232 @@
+"""Input that is far past a limit is refused before it is read or expanded."""
+
+from __future__ import annotations
+
+import os
+import resource
+import subprocess
+import sys
+import time
+import zlib
+from base64 import b64encode
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import BaseModel, field_serializer
+from trio.testing import MockClock
+
+import microos
+from microos import blocking
+from microos._admin.web.pacing import paced
+from microos._base import limits
+from microos._base.timing.clock import SystemClock
+from microos._base.values import UNTYPED, codec_of
+from microos._base.values.sizes import is_larger
+from microos._node.backup_file import may_be_backup
+from microos.event._kafka.progress import MARK
+
+PROGRAM = """
+import dataclasses, logging, sys
+from typing import Any
+import pydantic, microos, microos.blocking
+
+@dataclasses.dataclass
+class Pair:
+    left: Any
+    right: Any
+
+class Model(pydantic.BaseModel):
+    parts: Any
+
+def doubled(wrap, value):
+    for _ in range(40):
+        value = wrap(value)
+    return value
+
+VALUES = [
+    doubled(lambda each: [each, each], "x" * 100),
+    doubled(lambda each: (each, each), ()),
+    doubled(lambda each: {"a": each, "b": each}, None),
+    doubled(lambda each: Pair(each, each), 0),
+    doubled(lambda each: Model(parts=[each, each]), 0),
+    ["x" * 500_000] * 10_000,
+    [{key: 0} for key in ["x" * 500_000] * 10_000],
+    [[0] * 100_000] * 100_000,
+]
+shop = microos.Service("shop")
+
+@shop.rpc
+def take(value: Any) -> None: ...
+
+work = microos.remote("other.work", returns=None)
+
+@shop.rpc
+def give(index: int) -> Any:
+    return VALUES[index]
+
+settings = microos.Settings.local(data_dir=sys.argv[1])
+with microos.blocking.open(shop, settings=settings) as node:
+    node.wait_ready()
+    length = microos.kv.cached(ttl=1)(lambda value: 1)
+    for index, value in enumerate(VALUES):
+        for write in (
+            lambda: node.kv.bucket("b").put("k", value),
+            lambda: node.kv.bucket("typed", list[list[int]]).put("k", value),
+            lambda: node.call(take, value),
+            lambda: node.tasks.enqueue(work, value),
+            lambda: node.events.topic("t").publish(value),
+            lambda: node.publish("m", value),
+            lambda: node.config.set("c", value),
+            lambda: node.call(give, index),
+        ):
+            try:
+                write()
+            except (microos.LimitError, microos.RemoteError) as error:
+                assert "exceeds the limit" in f"{error} {error.__cause__}", error
+                assert len(str(error)) < 1000
+            else:
+                raise AssertionError(index)
+        assert length(value) == 1
+        microos.log.get("shop").warning("seen", value=value)
+        microos.log.get("shop").warning("seen %s", value)
+        with microos.trace.span("seen", value=value):
+            pass
+print("all refused")
+"""
+
+
+def run_with_little_memory(*command: Any) -> subprocess.CompletedProcess[str]:
+    def set_limits() -> None:
+        resource.setrlimit(resource.RLIMIT_AS, (1536 * limits.MIB, 1536 * limits.MIB))
+        resource.setrlimit(resource.RLIMIT_CPU, (60, 60))
+
+    environment = {**os.environ, "MALLOC_ARENA_MAX": "2"}  # An arena reserves 64 MiB of addresses.
+    return subprocess.run(
+        command, capture_output=True, text=True, preexec_fn=set_limits, env=environment
+    )
+
+
+@pytest.mark.proc
+@pytest.mark.linux("RLIMIT_AS")
+def test_shared_references_are_never_expanded(tmp_path: Path) -> None:
+    script = tmp_path / "shop.py"
+    script.write_text(PROGRAM)
+
+    ended = run_with_little_memory(sys.executable, script, tmp_path / "data")
+
+    assert "all refused" in ended.stdout, ended.stderr[-3000:]
+    assert "MemoryError" not in ended.stdout + ended.stderr
+
+
+@pytest.mark.proc
+@pytest.mark.linux("RLIMIT_AS")
+@pytest.mark.parametrize(
+    ("size", "problem"), [(20 << 30, "is larger than"), (3 * limits.MIB, "not a backup")]
+)
+def test_restore_refuses_another_kind_of_file(tmp_path: Path, size: int, problem: str) -> None:
+    dump = tmp_path / "dump"
+    dump.touch()
+    os.truncate(dump, size)
+    command = [Path(sys.executable).with_name("microos"), "--node", tmp_path / "data"]
+
+    with blocking.open(settings=microos.Settings.local(data_dir=str(tmp_path / "data"))) as node:
+        node.wait_ready()
+        assert may_be_backup(node.backup()[:10], None)
+        ended = run_with_little_memory(*command, "restore", dump, "--yes")
+
+    assert ended.returncode > 0
+    assert problem in ended.stderr
+    assert "nothing was changed" in ended.stderr
+
+
+@pytest.mark.proc
+@pytest.mark.linux("RLIMIT_AS")
+@pytest.mark.slow
+def test_compressed_offset_metadata_is_not_expanded(tmp_path: Path) -> None:
+    compressor = zlib.compressobj()
+    start, piece = (
+        compressor.compress(bytes(limits.MIB)) + compressor.flush(zlib.Z_FULL_FLUSH)
+        for _ in range(2)
+    )
+    (tmp_path / "metadata").write_text(MARK + b64encode(start + piece * 2000).decode())
+    program = (
+        "import sys; from microos.event._kafka.progress import origin_of; "
+        "print(origin_of(open(sys.argv[1]).read()))"
+    )
+
+    assert (
+        run_with_little_memory(sys.executable, "-c", program, tmp_path / "metadata").stdout
+        == "None\n"
+    )
+
+
+VALUES = st.recursive(
+    st.none() | st.integers(0, 9) | st.text("ab", max_size=3) | st.binary(max_size=3),
+    lambda items: (
+        st.lists(items, max_size=3)
+        | st.builds(lambda item: [item] * 16, items)
+        | st.builds(lambda item: [(item,) for _ in range(16)], items)
+        | st.dictionaries(st.text("ab", max_size=2), items, max_size=3)
+    ),
+    max_leaves=3,
+)
+
+
+@pytest.mark.slow
+@given(VALUES)
+def test_a_value_that_fits_is_not_refused(value: Any) -> None:
+    assert not is_larger(value, len(UNTYPED.encode(value)))
+
+
+class Summary(BaseModel):
+    pages: list[str]
+
+    @field_serializer("pages")
+    def first_letters(self, pages: list[str]) -> list[str]:
+        return [page[:1] for page in pages]
+
+
+class Name(BaseModel):
+    name: str
+
+
+class Album(Name):
+    photos: list[bytes]
+
+
+def test_what_is_not_written_does_not_count() -> None:
+    album = Album(name="a", photos=[bytes(limits.MIB)] * 100)
+
+    assert len(codec_of(list[Name], "test").encode([album])) < 100
+    assert not is_larger(Summary(pages=["x" * 1000]), 100)
+
+
+async def test_expensive_reads_delay_only_their_own_account(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "thread_time", trio.current_time)
+    clock = SystemClock()
+    decoded = []
+    waits = []
+
+    async def read_nested_value() -> None:
+        await trio.sleep(0.001)
+        autojump_clock.jump(0.2)
+        decoded.append(True)
+
+    async def read_small_value() -> None:
+        await trio.sleep(0.01)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(8):
+            nursery.start_soon(paced, read_nested_value(), "eve", clock)
+        while len(decoded) < 8:
+            started = trio.current_time()
+            await paced(read_small_value(), "ann", clock)
+            waits.append(trio.current_time() - started)
+
+    assert max(waits) < 0.25
