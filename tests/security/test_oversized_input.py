@@ -71,7 +71,7 @@ def give(index: int) -> Any:
 settings = microos.Settings.local(data_dir=sys.argv[1])
 with microos.blocking.open(shop, settings=settings) as node:
     node.wait_ready()
-    length = microos.kv.cached(ttl=1)(lambda value: 1)
+    length = microos.cached(ttl=1)(lambda value: 1)
     for index, value in enumerate(VALUES):
         for write in (
             lambda: node.kv.bucket("b").put("k", value),
