@@ -103,6 +103,7 @@ def test_nothing_runs_until_the_url_has_been_read(client: bool, has_hook: bool) 
 
         server.status = 200
         await node.wait_ready(10)
+        await cluster.wait_until(lambda: bool(cluster[0].discovery.instances("shop")), 10, "gossip")
         assert await cluster[0].call(DATABASE) == "live"
         assert seen == ["live"] * (1 + has_hook)
 
