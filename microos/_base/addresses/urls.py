@@ -8,7 +8,10 @@ Threads: any.
 from __future__ import annotations
 
 import re
-from urllib.parse import SplitResult, urlsplit
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from urllib.parse import SplitResult
 
 REDACTED = "REDACTED"
 
@@ -105,6 +108,8 @@ def redact_url(url: str) -> str:
 
 def split_url(url: str) -> SplitResult:
     """Like `urlsplit`, whose errors quote a password with brackets or certain Unicode in it."""
+    from urllib.parse import urlsplit  # Keeps `import microos` fast.
+
     try:
         return urlsplit(url)
     except ValueError:
