@@ -18,6 +18,7 @@ import yaml
 from pydantic import BaseModel, RootModel, SecretStr
 
 import microos
+from microos import blocking
 from microos._base import limits
 from microos._base.security.keyring import Keyring
 from microos.config import Config, _yaml
@@ -25,7 +26,10 @@ from microos.config._formats import parse
 from microos.config._layers import LocalSource
 from microos.errors import LimitError, RejectedError, SettingsError
 from microos.settings import Settings
+from tests.support import terminal
 from tests.support.admin_messages import invoke
+from tests.support.processes import TIMEOUT
+from tests.support.saving import WAYS
 from tests.unit.config.one_node import OneNode
 
 Open = Callable[..., Config]
@@ -75,9 +79,13 @@ def either_parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatc
     ],
 )
 def test_a_file_means_the_same_however_it_was_saved(name: str, text: str) -> None:
-    for saved in (text, "\ufeff" + text, text.replace("\n", "\r\n"), text + "\n"):
-        for spelled in (name, name.upper()):
-            assert msgspec.msgpack.decode(read(spelled, saved)["shop"]) == {"note": "ä\nb"}
+    for save in WAYS.values():
+        for suffix in (Path(name).suffix, Path(name).suffix.upper()):
+            documents = parse(name, suffix, save(text))
+            assert msgspec.msgpack.decode(documents["shop"]) == {"note": "ä\nb"}
+    for encoding in ("utf-16", "cp1252"):
+        with pytest.raises(ValueError, match="save it as UTF-8"):
+            parse(name, Path(name).suffix, text.encode(encoding))
 
 
 @pytest.mark.usefixtures("either_parser")
@@ -391,6 +399,33 @@ def test_a_setting_that_would_be_lost_is_refused_by_name(
 
     with pytest.raises(SettingsError, match=name):
         Settings.load(tmp_path / "microos.toml", dict.fromkeys(variables, "1"))
+
+
+@pytest.mark.slow
+def test_commands_follow_the_same_rules(tmp_path: Path) -> None:
+    file, secret = tmp_path / "shop.yaml", bytes(range(32)).hex()
+    file.write_text("shop:\n  country: no\n  hosts: {a.example.com: 1, b.example.com: null}\n")
+    settings = Settings.local(
+        bind="127.0.0.1:0", data_dir=tmp_path / "data", secret=secret, config={"files": [str(file)]}
+    )
+
+    def run(*words: str, fails: bool = False) -> str:
+        where = ("--node", str(tmp_path / "data"), "--timeout", str(TIMEOUT))
+        ended = terminal.microos(*where, "config", *words, MICROOS_SECRET=secret)
+        assert bool(ended.returncode) == fails, ended.stderr
+        return (ended.stderr if fails else ended.stdout).strip()
+
+    with blocking.open(settings=settings) as node:
+        node.wait_ready(TIMEOUT)
+        findings = [each for each in node.monitor.findings() if each.check == "config_source"]
+        assert "shop.country is ambiguous (shop.yaml, line 2)" in findings[0].problem
+        assert "line 2" in run("get", "shop.country", fails=True)
+        assert "duplicate key 'a'" in run("set", "mail", '{"a": 1, "a": 2}', fails=True)
+        run("set", "shop.country", "SE", "--text")
+        run("set", "shop.hosts.a.example.com", "1234", "--secret")
+        assert run("get", "shop.hosts.a.example.com", "--reveal") == "1234"
+        assert run("get", "shop.hosts.b.example.com") == "null"
+        assert "not found" in run("get", "shop.hosts.c.example.com", fails=True)
 
 
 # Scopes and paths.

@@ -211,6 +211,13 @@ def test_an_invalid_contract_is_reported_with_the_place(
         parse_contract(json.dumps(document).encode(), "zoo.json")
 
 
+def test_a_contract_with_a_repeated_key_is_refused() -> None:
+    text = '{"endpoints": {},' + json.dumps(json.loads(zoo_text()))[1:]
+
+    with pytest.raises(microos.SettingsError, match="line 1: duplicate key 'endpoints'"):
+        parse_contract(text.encode(), "zoo.json")
+
+
 @dataclass
 class Sale:
     cents: int
