@@ -168,8 +168,9 @@ class ConfigResolver:
             for source in (*self._below, *self._above):
                 # The variables for `Shop` say `shop`, which is no document of its own.
                 is_environment = source.layer == "environment"
-                taken = set[str]().union(*map(spellings, names)) if is_environment else set()
-                names.update(source.documents.keys() - taken)
+                others = sorted(names) if is_environment else []
+                taken = {spelling for name in others for spelling in spellings(name)}
+                names.update(name for name in source.documents if name not in taken)
         return sorted(names)
 
     def layers(self, path: str, namespaces: Namespaces) -> list[tuple[ConfigSource, list[bytes]]]:

@@ -73,6 +73,7 @@ OPTIONAL = (
     "microos._contracts.generator",
     "microos._contracts.models",
     "microos._peering.websocket",
+    "microos.config._yaml",
     "microos.event._kafka",
     "microos._base.values.pydantic_support",
     *(

@@ -173,6 +173,16 @@ def test_replacing_any_version_needs_only_the_scope_of_the_write(connect: Connec
     assert client.put("/store/carts/ann", json={"value": 2}, headers=existing).status_code == 200
 
 
+def test_a_body_with_a_repeated_key_changes_nothing(connect: Connect) -> None:
+    client, path = connect("microos:admin"), "/store/visits/home"
+    body = '{"value": {"a": 1, "a": 2}}'
+
+    response = client.put(path, content=body, headers={"Content-Type": "application/json"})
+
+    assert (response.status_code, "duplicate key 'a'" in response.text) == (422, True)
+    assert client.get(path).status_code == 404
+
+
 def test_a_write_rejects_a_condition_that_it_would_ignore(connect: Connect) -> None:
     client, path = connect("microos:admin"), "/store/visits/home"
     assert client.put(path, json={"value": 1}).status_code == 200
