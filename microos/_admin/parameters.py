@@ -15,6 +15,7 @@ from msgspec import Meta
 from microos._admin.short_ids import NODE_ID
 from microos._base import limits
 from microos._base.encoding.text import bare_secret, read_text
+from microos._base.failures.excerpts import quoted
 from microos._base.timing.duration import duration_seconds
 
 PAGE_SIZE = 50
@@ -54,7 +55,7 @@ def parse_label(text: str) -> tuple[str, str]:
 def parse_endpoint(text: str) -> str:
     service, _, function = text.rpartition(".")
     if not service or not function:
-        raise ValueError(f"expected SERVICE.FUNCTION, got {text!r}")
+        raise ValueError(f"expected SERVICE.FUNCTION, got {quoted(text)}")
     return text
 
 
@@ -65,7 +66,7 @@ def parse_duration(text: str) -> float:
     except ValueError:
         seconds = duration_seconds(text)
     if seconds is None or math.isnan(seconds):
-        raise ValueError(f"expected a duration such as 500ms, 5m or 1h, got {text!r}")
+        raise ValueError(f"expected a duration such as 500ms, 5m or 1h, got {quoted(text)}")
     return seconds
 
 
@@ -79,7 +80,7 @@ def parse_time(text: str) -> float:
             is_unix_time = seconds > WAIT_MAX and text[-1].isdigit()
             return seconds if is_unix_time else time.time() - seconds
     raise ValueError(
-        f"expected a duration such as 10m or a time such as 2026-12-31T18:00, got {text!r}"
+        f"expected a duration such as 10m or a time such as 2026-12-31T18:00, got {quoted(text)}"
     )
 
 

@@ -33,6 +33,7 @@ import msgspec
 
 from microos._admin.output import AbsenceCheck, Renderer
 from microos._admin.short_ids import ShortId
+from microos._base.failures.excerpts import shortened
 from microos._base.security.access import (
     ADMIN,
     POLICY_LOAD_TIMEOUT,
@@ -228,9 +229,9 @@ class AdminOperation:
         except ImportError as error:  # An optional dependency isn't installed on the node.
             raise RejectedError(f"node {caller.node.name!r}: {error}") from error
         except (msgspec.ValidationError, TypeError, OverflowError, RecursionError) as error:
-            raise RejectedError(f"{self.name}: {error}") from error
+            raise RejectedError(shortened(f"{self.name}: {error}")) from error
         except ValueError as error:
-            raise RejectedError(str(error)) from error
+            raise RejectedError(shortened(str(error))) from error
         finally:
             actor.reset(previous)
 

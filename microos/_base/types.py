@@ -20,6 +20,8 @@ from typing import Any, NewType, Protocol, TypeVar
 
 import msgspec
 
+from microos._base.failures.excerpts import quoted
+
 NodeId = NewType("NodeId", str)
 """Identifies a data directory for as long as it exists: 128 random bits as 32 hex digits."""
 
@@ -173,7 +175,7 @@ def parse_port_range(text: str) -> PortRange:
         is_any_port = first == last == 0
         if is_any_port or 0 < first <= last <= 65535:
             return PortRange(host.strip("[]"), first, last)
-    raise ValueError(f"expected HOST:PORT or HOST:FIRST-LAST, got {text!r}")
+    raise ValueError(f"expected HOST:PORT or HOST:FIRST-LAST, got {quoted(text)}")
 
 
 class RandomSource(Protocol):

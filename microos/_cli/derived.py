@@ -31,6 +31,7 @@ from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationP
 from microos._base import limits
 from microos._base.encoding.json_text import decode_json
 from microos._base.encoding.text import decode_text, without_line_ending
+from microos._base.failures.excerpts import quoted
 from microos._base.ordered_set import OrderedSet
 from microos._cli import completion
 from microos._cli.groups import Command, CommandGroup
@@ -351,7 +352,7 @@ def nonempty(word: str) -> str:
 
 def _require_match(pattern: str, word: str) -> str:
     if not re.search(pattern, word):
-        raise ValueError(f"expected a value matching {pattern}, got {word!r}")
+        raise ValueError(f"expected a value matching {pattern}, got {quoted(word)}")
     return word
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from microos._admin.output import StderrNotice
 from microos._admin.parameters import parse_endpoint
+from microos._base.failures.excerpts import quoted
 from microos._cli import completion
 from microos._cli.derived import custom, word_type
 from microos._cli.target import CommandTarget, click, write
@@ -19,7 +20,7 @@ def parse_share(text: str) -> tuple[str, float]:
     except ValueError:
         percent = -1.0
     if not rule or not 0.0 <= percent <= 100.0 or not share.endswith("%"):
-        raise click.BadParameter(f"expected VERSION=SHARE%, such as 1.9=10%, got {text!r}")
+        raise click.BadParameter(f"expected VERSION=SHARE%, such as 1.9=10%, got {quoted(text)}")
     return rule, percent / 100
 
 

@@ -31,6 +31,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, encode, type_name
 from microos._base.failures.exceptions import RESULT_MISMATCH, mark_as_request_error
+from microos._base.failures.excerpts import quoted
 from microos._base.telemetry.log_record import safe_excerpt
 from microos._base.values import UNTYPED, InvalidValueError, codec_of
 from microos._base.values.writer import Format
@@ -110,7 +111,7 @@ class TypedContract:
         if not service or not function or len(name) > limits.ENDPOINT_LENGTH:
             raise ValueError(
                 "expected an endpoint name of the form service.function with at most "
-                f"{limits.ENDPOINT_LENGTH} characters, got {name!r}"
+                f"{limits.ENDPOINT_LENGTH} characters, got {quoted(name)}"
             )
         if timeout is not None and (math.isnan(timeout) or timeout <= 0):
             raise ValueError(f"{name}: the timeout must be positive or inf, got {timeout}")
@@ -374,7 +375,7 @@ class Endpoint(TypedContract):
         is_passed_by_position = index < len(arguments) and not parameter.is_keyword_only
         if is_passed_by_position:
             if keywords and name in keywords:
-                raise TypeError(f"{self.name}() got multiple values for argument {name!r}")
+                raise TypeError(f"{self.name}() got multiple values for argument {quoted(name)}")
             stream = arguments[index]
             others = (*arguments[:index], *arguments[index + 1 :])
         elif keywords and not parameter.is_positional_only:
@@ -387,7 +388,7 @@ class Endpoint(TypedContract):
         if not isinstance(stream, AsyncIterable):
             raise TypeError(
                 f"{self.name}: argument {index + 1} must be an async iterator, or an iterator in "
-                f"the blocking API, got a value of type {type(stream).__name__} for {name!r}"
+                f"the blocking API, got a value of type {type(stream).__name__} for {quoted(name)}"
             )
         return others, stream
 
@@ -544,7 +545,7 @@ class Endpoint(TypedContract):
         for index, part in enumerate(parts):
             if part is not types.OMITTED and self._codecs[index].has_dropped(part, values[index]):
                 name = self.parameters[index].name
-                problem = f"{self.name}() got an unknown field in the argument {name!r}"
+                problem = f"{self.name}() got an unknown field in the argument {quoted(name)}"
                 raise self._mismatch(problem, f"$.{name}")
 
     def _may_disagree(self, sent: SentArguments) -> bool:

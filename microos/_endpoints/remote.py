@@ -29,6 +29,7 @@ from typing import Any, Generic, ParamSpec, TypeVar, overload
 import msgspec
 from msgspec import UNSET
 
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds, require_str
 from microos._endpoints import types
 from microos._endpoints.endpoint import Endpoint, TypedContract
@@ -119,7 +120,8 @@ def take_options(
             if method:
                 remedy = f"write `with_options().{method}(..., {name}=...)`"
             raise TypeError(
-                f"the option {name} must be a str, got {type(value).__name__} {value!r}; if it is "
+                f"the option {name} must be a str, "
+                f"got {type(value).__name__} {quoted(value)}; if it is "
                 f"an argument of {contract.name}, {remedy}"
             )
         if positions is None or positions.get(name, -1) < count:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 
 from microos._base.addresses.urls import redact_url
+from microos._base.failures.excerpts import quoted
 from microos._base.security.access import RESERVED_PREFIXES
 from microos._base.types import is_loopback_host
 from microos._kernel.net.http_client import check_ca, parse_url
@@ -29,7 +30,9 @@ def check_exportable(settings: Settings, services: Iterable[str], topics: Iterab
     for pattern in topics:
         check_patterns([pattern])
         if not is_broker_topic(pattern) or pattern.startswith(RESERVED_PREFIXES):
-            raise ValueError(f"platform topics and dead letters can't be shared, got {pattern!r}")
+            raise ValueError(
+                f"platform topics and dead letters can't be shared, got {quoted(pattern)}"
+            )
         if settings.event.backend:
             raise ValueError(f"this cluster's topics {IN_KAFKA}")
 
@@ -37,7 +40,9 @@ def check_exportable(settings: Settings, services: Iterable[str], topics: Iterab
 def check_peering(settings: Settings, peering: Peering, *, allow_http: bool) -> None:
     """Raise `ValueError` unless a peering is well formed, and safe to connect."""
     if not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,62}", peering.name):
-        raise ValueError(f"expected a short lowercase name such as 'us', got {peering.name!r}")
+        raise ValueError(
+            f"expected a short lowercase name such as 'us', got {quoted(peering.name)}"
+        )
     if peering.name == settings.cluster:
         raise ValueError(f"{peering.name!r} is this cluster's own label; choose another name")
     if not peering.credential:

@@ -9,6 +9,7 @@ import msgspec
 from microos._base import limits
 from microos._base.addresses.urls import redact_url, split_url
 from microos._base.failures.exceptions import MultiStepChange
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
 from microos._base.security.access import ADMIN, SCOPE, SIGN_UP, check_scope_name
 from microos._kernel.execution.handle import Handle, any_thread
@@ -384,7 +385,7 @@ def with_checked_properties(
     require_list("login_scopes", login_scopes)
     for scope in (*scopes, *login_scopes):
         if not SCOPE.fullmatch(scope):
-            raise ValueError(f"expected a scope such as orders:write, got {scope!r}")
+            raise ValueError(f"expected a scope such as orders:write, got {quoted(scope)}")
         check_scope_name(scope)
     for redirect in redirects:
         check_redirect(redirect)
@@ -411,7 +412,7 @@ def _checked_against_schema(account: StoredAccount) -> StoredAccount:
 def require_list(argument: str, values: Collection[str] | None) -> None:
     """Reject a bare string, which would otherwise be treated as a collection of characters."""
     if isinstance(values, str):
-        raise TypeError(f"{argument} must be a list of strings, got the string {values!r}")
+        raise TypeError(f"{argument} must be a list of strings, got the string {quoted(values)}")
 
 
 def check_redirect(url: str) -> None:

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
 from microos._base.security.access import AuditContext, Number, Text
 from microos._base.security.policy import EnforcementMode, Rule
@@ -55,7 +56,7 @@ def require_name(name: str) -> str:
         return normalized
     raise ValueError(
         f"an account name must consist of up to {limits.LABEL_LENGTH} letters, digits and "
-        f". _ - @, got {name!r}"
+        f". _ - @, got {quoted(name)}"
     )
 
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.failures.excerpts import quoted
 from microos.db._backend import DatabaseBackend, FieldCondition, FieldValue, RowQuery, StoredRow
 from microos.db._catalog import Catalog, is_null, pages
 from microos.db._fields import IndexedFields
@@ -232,7 +233,7 @@ def _decode_cursor(text: str, order: str) -> _Cursor:
         cursor = _cursor_decoder(urlsafe_b64decode(text))
     except (ValueError, RemoteProtocolError) as error:
         raise RejectedError(
-            f"`after` must be the `next` cursor from a previous page, got {text!r}"
+            f"`after` must be the `next` cursor from a previous page, got {quoted(text)}"
         ) from error
     if cursor.order != order:
         raise RejectedError(

@@ -22,6 +22,7 @@ from typing import Literal
 import msgspec
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
 from microos._base.security.access import ADMIN_READ, RESERVED_PREFIXES, Authorizer, actor
 from microos.errors import LimitError, RejectedError, UnauthorizedError
@@ -228,7 +229,7 @@ def _check_name(text: str) -> None:
     if not all(text.split(".")) or len(text) > limits.TOPIC_LENGTH:
         raise ValueError(
             f"topic must be a dot-separated name of at most {limits.TOPIC_LENGTH} characters, "
-            f"got {text!r}"
+            f"got {quoted(text)}"
         )
 
 

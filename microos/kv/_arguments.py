@@ -6,6 +6,7 @@ Threads: any.
 from __future__ import annotations
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds, require_str
 from microos._base.types import Version
 from microos.errors import LimitError
@@ -36,7 +37,8 @@ def encode_key(key: str | bytes) -> bytes:
         data = key
     else:
         raise TypeError(
-            f"key must be str or bytes, got {type(key).__name__} {key!r}; convert it with str()"
+            f"key must be str or bytes, "
+            f"got {type(key).__name__} {quoted(key)}; convert it with str()"
         )
     if not 0 < len(data) <= limits.KV_KEY_MAX:
         raise LimitError(f"key must be 1 to {limits.KV_KEY_MAX} bytes long, got {len(data)}")
@@ -54,7 +56,7 @@ def condition_of(if_absent: bool, if_version: Version | int | None) -> Version |
 
 def validate_version(version: int, *, is_retry: bool) -> Version:
     if not isinstance(version, int):
-        raise TypeError(f"version must be an int, got {type(version).__name__} {version!r}")
+        raise TypeError(f"version must be an int, got {type(version).__name__} {quoted(version)}")
     if is_retry:
         without_mark = version & ~UNCHECKED
         is_valid = 0 < without_mark < VERSION_LIMIT

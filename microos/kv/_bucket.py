@@ -30,6 +30,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import type_name
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds
 from microos._base.security.access import CELERY_PREFIX, RESERVED_PREFIXES, Authorizer
 from microos._base.timing.clock import Clock
@@ -268,7 +269,9 @@ class Bucket(Handle, Generic[T]):
             {'pen': 2}
         """
         if isinstance(keys, str | bytes):
-            raise TypeError(f"expected a list of keys, got {keys!r}; use get() for a single key")
+            raise TypeError(
+                f"expected a list of keys, got {quoted(keys)}; use get() for a single key"
+            )
         names = {key: encode_key(key) for key in keys}
         consistency_one = self._is_consistency_one(consistency)
         wait = self._resolve_timeout(timeout)
@@ -658,7 +661,9 @@ class Bucket(Handle, Generic[T]):
             {'home': 'c'}
         """
         if isinstance(keys, str | bytes):
-            raise TypeError(f"expected a list of keys, got {keys!r}; use delete() for a single key")
+            raise TypeError(
+                f"expected a list of keys, got {quoted(keys)}; use delete() for a single key"
+            )
         entries = {key: (encode_key(key), None) for key in keys}
         with self._turn(self._kind("bulk deletes"), timeout) as turn:
             size = sum([len(name) for name, _ in entries.values()])

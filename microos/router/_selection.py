@@ -10,6 +10,7 @@ from typing import Literal
 
 import msgspec
 
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
 from microos.discovery._instance import Instance
 
@@ -52,7 +53,7 @@ class InstanceSelector(msgspec.Struct, frozen=True):
             require_str("cluster", self.cluster)
         if not isinstance(self.labels, Mapping):
             raise TypeError(
-                f'labels must be a dict such as {{"tier": "gold"}}, got {self.labels!r}'
+                f'labels must be a dict such as {{"tier": "gold"}}, got {quoted(self.labels)}'
             )
         for name, value in self.labels.items():
             require_str(f"the label {name!r}", value)
@@ -120,7 +121,7 @@ def select(
         ValueError: If `fallback` is invalid.
     """
     if fallback not in ("none", "any"):
-        raise ValueError(f"fallback must be 'none' or 'any', got {fallback!r}")
+        raise ValueError(f"fallback must be 'none' or 'any', got {quoted(fallback)}")
     if labels is None:
         labels = {}
     if node is None and version is None and cluster is None and labels == {}:

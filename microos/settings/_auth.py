@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base.encoding.text import bare_secret
+from microos._base.failures.excerpts import quoted
 from microos._base.python.fields import DURATION, SECRET, URL, Section
 from microos._base.types import is_secure_url
 from microos.settings._types import Location
@@ -150,7 +151,7 @@ def validate_oidc(oidc: OidcSettings, own_issuer: str) -> Iterator[str]:
             yield f"oidc.grants: {error}"
     for parameter in oidc.console_parameters:
         if "=" not in parameter:
-            yield f"oidc.console_parameters: expected NAME=VALUE, got {parameter!r}"
+            yield f"oidc.console_parameters: expected NAME=VALUE, got {quoted(parameter)}"
 
     if find_spec("joserfc") is None:
         yield missing_extra("oidc.issuer: OpenID Connect", "auth")

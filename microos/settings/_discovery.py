@@ -3,6 +3,7 @@
 import ipaddress
 from collections.abc import Iterator
 
+from microos._base.failures.excerpts import quoted
 from microos._base.python.fields import Section
 from microos.settings._types import Location, Seconds
 
@@ -36,5 +37,5 @@ def validate_discovery(discovery: DiscoverySettings) -> Iterator[str]:
         except ValueError:
             yield (
                 "discovery.allowed_networks: expected an IP address or a network such as "
-                f"10.0.2.0/24, got {network!r}"
+                f"10.0.2.0/24, got {quoted(network)}"
             )

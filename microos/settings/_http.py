@@ -3,6 +3,7 @@
 import ipaddress
 from collections.abc import Iterator
 
+from microos._base.failures.excerpts import quoted
 from microos._base.python.fields import Section
 from microos.settings._types import Location, Seconds
 
@@ -48,5 +49,5 @@ def validate_http(http: HttpSettings) -> Iterator[str]:
         except ValueError:
             yield (
                 "http.trusted_proxies: expected an IP address or a network such as 10.0.1.0/24, "
-                f"got {proxy!r}"
+                f"got {quoted(proxy)}"
             )

@@ -6,6 +6,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.python.fields import PresetOnly, Section
 from microos.settings._types import Seconds
 
@@ -60,7 +61,7 @@ def validate_ring(ring: RingSettings) -> Iterator[str]:
     if ring.zone and not all(ring.zone.split("/")):
         yield (
             "ring.zone: expected ZONE or REGION/ZONE, such as 'eu/a', with no empty segments, "
-            f"got {ring.zone!r}"
+            f"got {quoted(ring.zone)}"
         )
     if ring.batch_window > ring.batch_window_max:
         yield (

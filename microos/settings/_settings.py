@@ -16,6 +16,7 @@ from msgspec.structs import asdict, force_setattr, replace
 
 from microos._base import limits
 from microos._base.addresses.urls import redact_urls
+from microos._base.failures.excerpts import quoted
 from microos._base.python.fields import (
     LOCATION,
     SECRET,
@@ -508,7 +509,7 @@ def _apply_to_preset(given: Mapping[str, SourcedValue], errors: list[str]) -> Se
     if isinstance(preset.value, str) and preset.value in PRESETS:
         return _preset_with(preset.value, changes)
     choices = ", ".join(PRESETS)
-    errors.append(f"preset{preset.where}: expected one of {choices}, got {preset.value!r}")
+    errors.append(f"preset{preset.where}: expected one of {choices}, got {quoted(preset.value)}")
     # Carry on with some preset, so that all other errors are reported along with this one.
     return _preset_with("lan", changes)
 
@@ -587,14 +588,14 @@ def _validate_name(field: str, text: str, size_max: int, *, size_min: int = 0) -
     if not is_valid:
         yield (
             f"{field}: expected {size_min}..{size_max} bytes of printable characters without "
-            f"leading or trailing spaces, got {text!r}"
+            f"leading or trailing spaces, got {quoted(text)}"
         )
 
 
 def _validate_seed(seed: str) -> Iterator[str]:
     try:
         if parse_address(seed).port == 0:
-            yield f"seeds: expected an address with a nonzero port, got {seed!r}"
+            yield f"seeds: expected an address with a nonzero port, got {quoted(seed)}"
     except ValueError as error:
         yield f"seeds: {error}"
 
@@ -637,7 +638,8 @@ def _parse_bind(text: str) -> PortRange:
     is_port_missing = bind.host == text.strip("[]")
     if is_port_missing:
         raise ValueError(
-            f"expected HOST:PORT, got {text!r}; use the form :7946, :7950-7959 or 10.0.0.5:7946"
+            f"expected HOST:PORT, "
+            f"got {quoted(text)}; use the form :7946, :7950-7959 or 10.0.0.5:7946"
         )
     if not bind.host:
         return bind  # As in `:7946`, where the node chooses the address itself.
@@ -655,7 +657,7 @@ def _hostname_error(bind: PortRange) -> ValueError:
         advice = f"use {loopback}"
     else:
         advice = f"use this machine's address, or {loopback} for local connections only"
-    return ValueError(f"expected an IP address, got the hostname {bind.host!r}; {advice}")
+    return ValueError(f"expected an IP address, got the hostname {quoted(bind.host)}; {advice}")
 
 
 def _validate_bind(settings: Settings) -> Iterator[str]:
@@ -715,12 +717,14 @@ def _validate_advertise(text: str, bind: PortRange) -> Iterator[str]:
         is_usable = False
     if not is_usable:
         yield (
-            f"advertise: expected an IP address reachable from other nodes, got {text!r}; use the "
+            f"advertise: expected an IP address reachable from other nodes, "
+            f"got {quoted(text)}; use the "
             "form 10.0.0.5, 10.0.0.5:7946 or 10.0.0.5:7950-7959"
         )
     elif advertise.first and bind.first and len(advertise.ports) != len(bind.ports):
         yield (
-            f"advertise: expected as many ports as in bind ({len(bind.ports)}), got {text!r}; "
+            f"advertise: expected as many ports as in bind ({len(bind.ports)}), "
+            f"got {quoted(text)}; "
             "use a range of the same length, or omit the port to advertise the one that is bound"
         )
 

@@ -26,6 +26,7 @@ import trio
 from microos._base import limits
 from microos._base.encoding.codec import encode, type_name
 from microos._base.failures.exceptions import RESULT_MISMATCH, leaves_of
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
 from microos._base.python.signatures import signature_of
 from microos._base.telemetry.span_recorder import RecordedSpan, current_span
@@ -477,7 +478,7 @@ def _check_name(name: str) -> None:
     if not 0 < len(name) <= limits.TASK_STEP_NAME_LENGTH or not name.isprintable():
         raise ValueError(
             f"the name of a step or a compensation must have 1 to {limits.TASK_STEP_NAME_LENGTH} "
-            f"printable characters, got {name!r}"
+            f"printable characters, got {quoted(name)}"
         )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from numbers import Real
 from typing import cast
 
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds
 from microos._base.timing.clock import Clock
 from microos._base.values.times import Duration, Instant, is_datetime, to_seconds, to_unix_time
@@ -59,7 +60,7 @@ def _require_number(option: str, value: object) -> None:
     if not isinstance(value, Real):
         raise TypeError(
             "`delay` must be a number of seconds or a timedelta, and `at` a Unix time or an "
-            f"aware datetime, got {option}={value!r}"
+            f"aware datetime, got {option}={quoted(value)}"
         )
 
 

@@ -27,6 +27,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._base.failures.exceptions import MultiStepChange
+from microos._base.failures.excerpts import quoted
 from microos._base.ordered_set import OrderedSet
 from microos._base.python.arguments import require_bool, require_count, require_seconds, require_str
 from microos._base.security.access import RESERVED_PREFIXES, actor
@@ -763,7 +764,7 @@ def build_requests(
     contract = _contract_of(task)
     template = _template(store, contract, **options)
     if isinstance(ids, str):
-        raise TypeError(f"ids must be a list with one ID per task, got {ids!r}")
+        raise TypeError(f"ids must be a list with one ID per task, got {quoted(ids)}")
     ids = list(ids)
     for id in ids:
         _check_id(id)
@@ -913,7 +914,7 @@ def _check_priority(priority: int) -> None:
 
 def _as_list(after: Iterable[TaskHandle[Any] | str]) -> list[TaskHandle[Any] | str]:
     if isinstance(after, str) or not isinstance(after, Iterable):
-        raise TypeError(f"after must be a list of task handles or IDs, got {after!r}")
+        raise TypeError(f"after must be a list of task handles or IDs, got {quoted(after)}")
     return list(after)
 
 
@@ -941,7 +942,7 @@ def _states_among(states: tuple[TaskState, ...], chosen: TaskState | None) -> tu
     if chosen is None:
         return states
     if chosen not in states:
-        raise ValueError(f"state must be one of {', '.join(states)}, got {chosen!r}")
+        raise ValueError(f"state must be one of {', '.join(states)}, got {quoted(chosen)}")
     return (chosen,)
 
 
@@ -952,7 +953,7 @@ def _name_of(task: Callable[..., Any] | str | None) -> str | None:
         return _contract_of(task).name
     check_task_name(task)
     if "." not in task or len(task) > limits.ENDPOINT_LENGTH:
-        raise ValueError(f"expected a task name of the form service.function, got {task!r}")
+        raise ValueError(f"expected a task name of the form service.function, got {quoted(task)}")
     return task
 
 
@@ -980,5 +981,6 @@ def _check_id(id: str) -> None:
     require_str("id", id)
     if not 0 < len(id) <= limits.TASK_ID_LENGTH or not id.isprintable():
         raise ValueError(
-            f"a task ID must have 1 to {limits.TASK_ID_LENGTH} printable characters, got {id!r}"
+            f"a task ID must have 1 to {limits.TASK_ID_LENGTH} printable characters, "
+            f"got {quoted(id)}"
         )

@@ -20,6 +20,7 @@ import msgspec
 from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.failures.excerpts import quoted
 from microos._base.security.access import ADMIN
 from microos._base.telemetry.background_sender import BackgroundSender
 from microos._base.telemetry.span import Span, TraceDigest, TraceId, TraceQuery, TraceSummary
@@ -649,7 +650,7 @@ def _trim_spans(spans: list[Span]) -> list[Span]:
 
 def _check_id(id: str) -> None:
     if not re.fullmatch("[0-9a-f]{32}", id):
-        raise ValueError(f"expected a trace ID of 32 hex digits (0-9, a-f), got {id!r}")
+        raise ValueError(f"expected a trace ID of 32 hex digits (0-9, a-f), got {quoted(id)}")
 
 
 async def ids_with_prefix(traces: Traces, prefix: str, timeout: float) -> list[str]:

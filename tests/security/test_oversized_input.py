@@ -9,6 +9,7 @@ import sys
 import time
 import zlib
 from base64 import b64encode
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from trio.testing import MockClock
 import microos
 from microos import blocking
 from microos._admin.web.pacing import paced
+from microos._admin.web.responses import error_response
 from microos._base import limits
 from microos._base.timing.clock import SystemClock
 from microos._base.values import UNTYPED, codec_of
@@ -230,3 +232,50 @@ async def test_expensive_reads_delay_only_their_own_account(
             waits.append(trio.current_time() - started)
 
     assert max(waits) < 0.25
+
+
+LONG = "a b" * 300_000
+
+MISUSES: dict[str, Callable[[Any], object]] = {
+    "bucket": lambda node: node.kv.bucket(LONG).get("k"),
+    "key": lambda node: node.kv.bucket("b").put(LONG, 1),
+    "key of many": lambda node: node.kv.bucket("b").put_many({LONG: object()}),
+    "key type": lambda node: node.kv.bucket("b").get([LONG]),
+    "key and value": lambda node: node.kv.bucket("b").put(LONG, object()),
+    "endpoint": lambda node: node.call(microos.remote(LONG, returns=int)),
+    "topic": lambda node: node.events.topic(LONG).publish(1),
+    "event key": lambda node: node.events.topic("t").publish(1, key=LONG),
+    "pattern": lambda node: node.events.search(LONG),
+    "message topic": lambda node: node.publish(LONG, 1),
+    "config path": lambda node: node.config.set(LONG, 1),
+    "lock": lambda node: node.sync.lock(LONG).__enter__(),
+    "task ID": lambda node: node.tasks.get(LONG).status(),
+    "account": lambda node: node.auth.accounts.create(LONG),
+    "scope": lambda node: node.auth.accounts.create("ann", scopes=[LONG]),
+    "trace ID": lambda node: node.traces.get(LONG),
+    "service": lambda node: microos.Service(LONG),
+    "address": lambda node: microos.Settings.local(bind=LONG),
+    "seed": lambda node: microos.Settings.local(seeds=[LONG]),
+    "duration": lambda node: microos.Settings.local(rpc={"timeout": LONG}),
+    "setting": lambda node: microos.Settings.local(rpc={LONG: 1}),
+    "cluster": lambda node: microos.Settings.local(cluster=LONG),
+    "HTTP": lambda node: raise_as_response(ValueError(LONG)),
+}
+
+
+def raise_as_response(error: Exception) -> None:
+    raise ValueError(error_response(error).body.decode())
+
+
+@pytest.mark.slow
+def test_errors_quote_only_an_excerpt(tmp_path: Path) -> None:
+    lengths = {}
+    settings = microos.Settings.local(data_dir=str(tmp_path), secret=microos.auth.generate_secret())
+    with blocking.open(settings=settings) as node:
+        node.wait_ready()
+        for name, misuse in MISUSES.items():
+            with pytest.raises((microos.MicroosError, TypeError, ValueError)) as raised:
+                misuse(node)
+            lengths[name] = len(str(raised.value))
+
+    assert [name for name, length in lengths.items() if length > 2000] == []

@@ -24,6 +24,7 @@ from microos._admin.parameters import HIDDEN, CliSyntax, Json, Version
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation
 from microos._base import limits
 from microos._base.encoding.jsonable import to_jsonable
+from microos._base.failures.excerpts import quoted
 from microos._base.security.access import ADMIN
 from microos._node.internals import features_of
 from microos.config._paths import BUILT_IN, DEFAULT
@@ -41,7 +42,7 @@ GROUPS["config"] = """Read, change and watch the cluster-wide configuration.
 
 def _parse_path(text: str) -> str:
     if not all(text.split(".")):
-        raise ValueError(f"expected dot-separated names, got {text!r}")
+        raise ValueError(f"expected dot-separated names, got {quoted(text)}")
     return text
 
 

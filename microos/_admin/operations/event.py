@@ -23,6 +23,7 @@ from microos._admin.parameters import (
 )
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.telemetry.log_record import format_value
 from microos.errors import RejectedError, UnavailableError, UncertainError
 
@@ -52,7 +53,7 @@ def _parse_size(text: str) -> int:
     unit = text[len(number) :].lower() or "b"
     sizes = {name.lower(): size for name, size in UNITS.items()}
     if not number.isdecimal() or unit not in sizes:
-        raise ValueError(f"expected a size such as 500MB or 2GiB, got {text!r}")
+        raise ValueError(f"expected a size such as 500MB or 2GiB, got {quoted(text)}")
     return int(number) * sizes[unit]
 
 

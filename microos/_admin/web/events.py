@@ -38,6 +38,7 @@ from cloudevents.core.v1.event import REQUIRED_ATTRIBUTES, CloudEvent
 
 from microos._admin.operations.event import NewEvent
 from microos._base.encoding.codec import DECODE_ERRORS
+from microos._base.failures.excerpts import quoted
 from microos._base.values import EncodedValue
 from microos.event._cloud_events import BATCH, EVENT, JSON
 from microos.event._record import media_type
@@ -125,14 +126,14 @@ def _check_attributes(attributes: dict[str, str]) -> None:
 
     source = attributes["source"]
     if " " in source:  # A space separates the source from the ID in the event's ID.
-        raise ValueError(f"source: expected a URI reference, got {source!r}")
+        raise ValueError(f"source: expected a URI reference, got {quoted(source)}")
 
     time = attributes.get("time")
     if time is not None:
         try:
             datetime.fromisoformat(time)
         except ValueError as error:
-            raise ValueError(f"time: expected 2026-12-31T18:00:00Z, got {time!r}") from error
+            raise ValueError(f"time: expected 2026-12-31T18:00:00Z, got {quoted(time)}") from error
 
 
 def _create(attributes: dict[str, str], data: Any) -> CloudEvent:

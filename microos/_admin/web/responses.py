@@ -23,6 +23,7 @@ from msgspec import UNSET, Struct, UnsetType
 from microos import errors
 from microos._base.encoding.jsonable import to_jsonable
 from microos._base.failures.exceptions import is_overload, is_raised_as
+from microos._base.failures.excerpts import shortened
 from microos._base.overload.shedding import RETRY_AFTER
 from microos.rpc.failure import shown_fields
 
@@ -169,7 +170,7 @@ def _invalid_fields(error: Exception) -> list[InvalidField]:
     message, _, path = str(error.__cause__).rpartition(" - at `$")
     if not message:  # The error names no field.
         return []
-    return [InvalidField(path.strip("`."), message)]
+    return [InvalidField(shortened(path.strip("`.")), shortened(message))]
 
 
 def error_response(error: Exception) -> RawResponse:
@@ -187,7 +188,11 @@ def error_response(error: Exception) -> RawResponse:
     own_details = public.facts.get("details", ()) if fields is None else ()
     details: Any = _invalid_fields(error) or own_details
     failure = RequestFailure(
-        kind=kind, type=public.error_name, reason=reason, message=str(error), details=details
+        kind=kind,
+        type=public.error_name,
+        reason=reason,
+        message=shortened(str(error)),
+        details=details,
     )
     if fields is not None:
         failure.fields = fields

@@ -5,6 +5,8 @@ Threads: any.
 
 from numbers import Real
 
+from microos._base.failures.excerpts import quoted
+
 
 def require_str(argument: str, value: object) -> None:
     """Raise a `TypeError` that names the argument if `value` is not a string."""
@@ -20,7 +22,7 @@ def require_seconds(argument: str, value: object) -> None:
     # Testing for an abstract base class is slow, so the usual types come first.
     if not isinstance(value, (float, int, Real)):
         raise TypeError(
-            f"{argument} must be a number of seconds, got {type(value).__name__} {value!r}"
+            f"{argument} must be a number of seconds, got {type(value).__name__} {quoted(value)}"
         )
 
 
@@ -29,14 +31,16 @@ def require_unix_time(argument: str, value: object) -> None:
     if not isinstance(value, Real):
         raise TypeError(
             f"{argument} must be a Unix time, such as `time.time() - 3600` or a datetime's "
-            f"`timestamp()`, got {type(value).__name__} {value!r}"
+            f"`timestamp()`, got {type(value).__name__} {quoted(value)}"
         )
 
 
 def require_count(argument: str, value: object) -> None:
     """Raise an error that names the argument if `value` is not a non-negative integer."""
     if not isinstance(value, int):
-        raise TypeError(f"{argument} must be an integer, got {type(value).__name__} {value!r}")
+        raise TypeError(
+            f"{argument} must be an integer, got {type(value).__name__} {quoted(value)}"
+        )
     if value < 0:
         raise ValueError(f"{argument} must be non-negative, got {value}")
 
@@ -44,4 +48,4 @@ def require_count(argument: str, value: object) -> None:
 def require_bool(argument: str, value: object) -> None:
     """Raise a `TypeError` that names the argument if `value` is neither True nor False."""
     if not isinstance(value, bool):
-        raise TypeError(f"{argument} must be True or False, got {value!r}")
+        raise TypeError(f"{argument} must be True or False, got {quoted(value)}")

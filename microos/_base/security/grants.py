@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from microos._base.failures.excerpts import quoted
 from microos._base.security.access import SCOPE, check_scope_name
 
 
@@ -36,7 +37,8 @@ def parse_grant(text: str) -> ScopeGrant:
     has_valid_scopes = bool(scopes) and all(map(SCOPE.fullmatch, scopes))
     if not has_valid_scopes or len(conditions) < len(parts):
         raise ValueError(
-            f"expected `SCOPE if CLAIM=VALUE`, such as 'orders:read if groups=sales', got {text!r}"
+            f"expected `SCOPE if CLAIM=VALUE`, such as 'orders:read if groups=sales', "
+            f"got {quoted(text)}"
         )
     for scope in scopes:
         check_scope_name(scope)
