@@ -6,6 +6,7 @@ import re
 from functools import lru_cache
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
 from microos.errors import LimitError
 
@@ -29,7 +30,7 @@ def reject_namespace_prefix(path: str) -> None:
     if ":" in document_name(path).partition("@")[0]:  # A node's name after `@` isn't checked.
         namespace, _, rest = path.partition(":")
         raise LimitError(
-            f"invalid config path {path!r}: a document's name can't contain a colon; use "
+            f"invalid config path {quoted(path)}: a document's name can't contain a colon; use "
             f"`--namespace {namespace} {rest}` in a command, or the path {rest!r} with "
             f"namespace={namespace!r} in Python and over HTTP"
         )
@@ -51,7 +52,8 @@ def parse_path(path: str) -> list[str]:
     parts = path.split(".")
     if not all(parts) or len(path) > limits.CONFIG_PATH_LENGTH:
         raise LimitError(
-            f"invalid config path {path!r}: must be 1 to {limits.CONFIG_PATH_LENGTH} characters "
+            f"invalid config path {quoted(path)}: "
+            f"must be 1 to {limits.CONFIG_PATH_LENGTH} characters "
             "long with no empty segments; use dot-separated names, such as orders.limits"
         )
     return parts

@@ -20,6 +20,7 @@ import msgspec
 import trio
 
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_count, require_str
 from microos._base.security.access import acting_as, actor
 from microos._kernel.execution.handle import Handle, any_thread, in_caller, in_node
@@ -507,7 +508,7 @@ def _no_response(database: str, function: str, cause: UncertainError) -> Unavail
 def _check_name(name: str) -> None:
     if not re.fullmatch(r"[A-Za-z0-9_-]{1,60}", name):
         raise ValueError(
-            f"invalid database name {name!r}: must be 1 to 60 characters long and contain "
+            f"invalid database name {quoted(name)}: must be 1 to 60 characters long and contain "
             "only letters, digits, hyphens and underscores"
         )
     if name == "microos":

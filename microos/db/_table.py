@@ -22,6 +22,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, type_name
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds, require_str
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._base.values.secrets import inherit_marker
@@ -132,7 +133,8 @@ class Table(Handle, Generic[T]):
         require_str("table name", name)
         if not _is_name(name):
             raise ValueError(
-                f"invalid table name {name!r}: must start with a letter, contain only letters, "
+                f"invalid table name {quoted(name)}: "
+                "must start with a letter, contain only letters, "
                 f"digits and underscores, and be at most {limits.DB_NAME_LENGTH} characters long"
             )
         self.name: str = name
@@ -556,7 +558,8 @@ def _check_id(id: str) -> str:
     require_str("record ID", id)
     if not 0 < len(id) <= limits.DB_STRING_LENGTH or "\0" in id:
         raise ValueError(
-            f"invalid record ID {id!r}: must be 1 to {limits.DB_STRING_LENGTH} characters long "
+            f"invalid record ID {quoted(id)}: "
+            f"must be 1 to {limits.DB_STRING_LENGTH} characters long "
             "and must not contain NUL characters"
         )
     return id

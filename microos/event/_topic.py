@@ -73,7 +73,9 @@ def check_topic(topic: str) -> None:
     """
     _check_name(topic)
     if "*" in topic:
-        raise ValueError(f"invalid topic {topic!r}: wildcards are only allowed in subscriptions")
+        raise ValueError(
+            f"invalid topic {quoted(topic)}: wildcards are only allowed in subscriptions"
+        )
 
 
 def check_publishable(topic: str) -> None:
@@ -108,10 +110,11 @@ def check_patterns(patterns: Sequence[str]) -> None:
         _check_name(pattern)
         _reject_internal(pattern)
         if pattern.rpartition(".")[2] in ("#", ">"):
-            raise ValueError(f"invalid pattern {pattern!r}: use `**` to match all subtopics")
+            raise ValueError(f"invalid pattern {quoted(pattern)}: use `**` to match all subtopics")
         if any("*" in word and word not in ("*", "**") for word in pattern.split(".")):
             raise ValueError(
-                f"invalid pattern {pattern!r}: a wildcard must occupy an entire segment, as in "
+                f"invalid pattern {quoted(pattern)}: "
+                "a wildcard must occupy an entire segment, as in "
                 "`order.*` or `order.**`"
             )
 

@@ -20,7 +20,8 @@ def require_bucket_name(name: str) -> None:
     require_str("bucket name", name)
     if not name or "\0" in name or len(name.encode()) > limits.KV_BUCKET_LENGTH:
         raise ValueError(
-            f"invalid bucket name {name!r}: must be 1 to {limits.KV_BUCKET_LENGTH} bytes long "
+            f"invalid bucket name {quoted(name)}: "
+            f"must be 1 to {limits.KV_BUCKET_LENGTH} bytes long "
             "and must not contain null bytes"
         )
 

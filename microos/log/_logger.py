@@ -27,6 +27,7 @@ from time import monotonic, time
 from types import FrameType, TracebackType
 from typing import Any, NoReturn
 
+from microos._base.failures.excerpts import quoted
 from microos._base.telemetry.log_record import format_value, is_too_large_to_show, safe_str
 
 ExceptionInfo = (
@@ -73,7 +74,7 @@ def level_number(level: str) -> int:
     """Return the number for a case-insensitive level name, or raise `ValueError`."""
     number = logging.getLevelNamesMapping().get(str(level).upper())
     if number is None:
-        raise ValueError(f"unknown level {level!r}; use debug, info, warning or error")
+        raise ValueError(f"unknown level {quoted(level)}; use debug, info, warning or error")
     return number
 
 

@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 
 from microos._base.encoding.codec import encode
+from microos._base.failures.excerpts import quoted
 from microos._base.limits import KEY_SIZE
 from microos._base.python.arguments import require_str
 from microos._base.telemetry.log_record import log_event
@@ -298,7 +299,7 @@ def _check_conditions(name: str) -> None:
     _, _, conditions = name.partition("@")
     if not all("=" in condition for condition in conditions.split(",")):
         raise ValueError(
-            f"invalid traffic split {name!r}: every condition requires a value; expected "
+            f"invalid traffic split {quoted(name)}: every condition requires a value; expected "
             "SERVICE@KEY=VALUE,KEY=VALUE"
         )
 

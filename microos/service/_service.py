@@ -38,6 +38,7 @@ from types import MappingProxyType
 from typing import Any, Literal, TypeVar, Unpack, overload
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.python.signatures import signature_of
 from microos._base.security.access import check_scope_name
@@ -159,7 +160,7 @@ class Service:
         if not 0 < len(name) <= limits.SERVICE_NAME_LENGTH:
             raise ValueError(
                 f"expected a service name of 1 to {limits.SERVICE_NAME_LENGTH} characters, got "
-                f"{name!r}"
+                f"{quoted(name)}"
             )
 
         self.name: str = name

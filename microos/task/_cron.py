@@ -22,6 +22,7 @@ from functools import partial
 from typing import ClassVar, Literal
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds, require_str
 from microos._base.python.extras import missing_extra
 from microos._base.values.times import LocalTime, add_seconds, to_datetime
@@ -112,7 +113,8 @@ class CronExpression:
             self._zone = ZoneInfo(timezone)
         except (ZoneInfoNotFoundError, ValueError, OSError):
             raise ValueError(
-                f"unknown time zone {timezone!r}; expected an IANA name such as 'Europe/Berlin'"
+                f"unknown time zone {quoted(timezone)}; "
+                "expected an IANA name such as 'Europe/Berlin'"
             ) from None
 
         try:
@@ -183,6 +185,6 @@ class CronExpression:
 
 def _invalid_expression(expression: str, problem: str) -> ValueError:
     return ValueError(
-        f"invalid cron expression {expression!r}: {problem}; expected "
+        f"invalid cron expression {quoted(expression)}: {problem}; expected "
         "'MINUTE HOUR DAY-OF-MONTH MONTH DAY-OF-WEEK', such as '0 3 * * *'"
     )

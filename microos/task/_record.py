@@ -11,6 +11,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
+from microos._base.failures.excerpts import quoted
 from microos.task._progress import decode_progress
 
 TaskState = Literal[
@@ -101,7 +102,8 @@ def check_task_name(name: str) -> None:
     """Raise `ValueError` unless policy rules can refer to a task by this name."""
     if "*" in name or not name.isprintable() or not all(name.split(".")):
         raise ValueError(
-            f"invalid task name {name!r}: expected printable words without `*`, separated by dots"
+            f"invalid task name {quoted(name)}: "
+            "expected printable words without `*`, separated by dots"
         )
 
 

@@ -13,6 +13,7 @@ import threading
 from base64 import b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import anyio
@@ -21,6 +22,7 @@ from starlette.routing import Route
 
 import microos
 from microos import blocking
+from microos._admin.web import pacing
 from microos._admin.web.endpoint import BODIES_MAX, BODY_MAX, HttpBinding, bindings
 from microos._base.values import Codec
 from microos.http import _application as application
@@ -315,6 +317,35 @@ def test_others_are_served_while_a_value_is_being_encoded(
 
         assert await send("PUT /api/v1/store/carts/b", bob, b'{"value": 1}').result() == 200
         assert not slow.status
+
+    run(node, scenario)
+
+
+@pytest.mark.slow
+def test_an_expensive_read_delays_only_its_own_account(
+    node: blocking.Node, log_in: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.kv.bucket("notes").put_many({"eve": NESTED, "bob": 1})
+    secret = node.auth.accounts.create("eve", scopes=[ADMIN])
+    eve = f"Bearer {node.auth.issue('eve', secret).access_token}"
+    decode = Codec.decode
+    spent = [0.0]
+
+    def expensive(self: Codec[Any], *arguments: Any, **options: Any) -> Any:
+        value = decode(self, *arguments, **options)
+        spent[0] += value == NESTED
+        return value
+
+    monkeypatch.setattr(Codec, "decode", expensive)
+    monkeypatch.setattr(pacing, "time", SimpleNamespace(thread_time=lambda: spent[0]))
+
+    async def scenario(send: Send) -> None:
+        bob = log_in("bob")
+        reads = [send("GET /api/v1/store/notes/eve", eve) for _ in range(2)]
+        await until(lambda: any(each.status for each in reads))
+
+        assert await send("GET /api/v1/store/notes/bob", bob).result() == 200
+        assert sorted(each.status for each in reads) == [0, 200]
 
     run(node, scenario)
 

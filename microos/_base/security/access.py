@@ -27,6 +27,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.concurrency.blocks import ends_in_turn
+from microos._base.failures.excerpts import quoted
 from microos._base.ordered_set import OrderedSet
 from microos._base.python.fields import closest_name
 from microos._base.security.audit import AuditRecord
@@ -188,7 +189,8 @@ def check_scope_name(scope: str) -> None:
     if scope.lower().startswith("microos:") and scope not in PLATFORM_SCOPES:
         closest = closest_name(scope.lower(), PLATFORM_SCOPES, cutoff=0.0)
         raise ValueError(
-            f"unknown scope {scope!r}; did you mean {closest!r}? The prefix microos: is reserved "
+            f"unknown scope {quoted(scope)}; "
+            f"did you mean {closest!r}? The prefix microos: is reserved "
             f"for these scopes: {', '.join(PLATFORM_SCOPES)}, {REGISTER_PREFIX}SERVICE"
         )
 

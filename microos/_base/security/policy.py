@@ -34,6 +34,7 @@ from typing import Literal
 import msgspec
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 
 EnforcementMode = Literal["off", "permissive", "enforce"]
 """`off` ignores the rules, `permissive` logs violations, and `enforce` denies the requests."""
@@ -272,7 +273,8 @@ def check_resource(pattern: str) -> None:
         is_valid = "." in operation or "*" in operation
     if not is_valid:
         raise ValueError(
-            f"invalid resource {pattern!r}: expected SERVICE.ENDPOINT or OPERATION/NAME, where "
+            f"invalid resource {quoted(pattern)}: "
+            "expected SERVICE.ENDPOINT or OPERATION/NAME, where "
             f"OPERATION is one of {', '.join(OPERATIONS)}"
         )
     if operation.startswith("config.") and "." in name:

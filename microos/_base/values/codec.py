@@ -15,6 +15,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
+from microos._base.failures.excerpts import shortened
 from microos._base.python.extras import missing_extra
 from microos._base.values.columns import ColumnWriter, is_unchanged
 from microos._base.values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
@@ -312,8 +313,8 @@ class Codec(Generic[T]):
             raise self._wrong_type(where, value, error) from error
         if is_too_large:
             raise LimitError(
-                f"{where or 'a value'}: the size exceeds the limit of {limit} bytes, counting an "
-                "object each time that it occurs; split the value into smaller ones"
+                f"{shortened(where) or 'a value'}: the size exceeds the limit of {limit} bytes, "
+                "counting an object each time that it occurs; split the value into smaller ones"
             )
 
     def secrets_in(self, value: Any) -> list[Any]:
@@ -441,7 +442,7 @@ class Codec(Generic[T]):
             problem = f"invalid {actual}: {error}"
         else:
             problem = f"expected {expected}, got {actual}: {error}"
-        return TypeError(f"{where}: {problem}" if where else problem)
+        return TypeError(f"{shortened(where)}: {problem}" if where else problem)
 
     # Decoding.
 

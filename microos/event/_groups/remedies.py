@@ -22,6 +22,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.failures.exceptions import MultiStepChange
+from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.values import Codec
@@ -359,7 +360,7 @@ class EventFailures:
         require_seconds("timeout", timeout)
         if not re.fullmatch("[0-9a-f]{1,16}", id):
             raise ValueError(
-                f"invalid ID {id!r}: use the ID that `microos event failing` or "
+                f"invalid ID {quoted(id)}: use the ID that `microos event failing` or "
                 "`microos event dead-letters` lists, not the ID that the publisher chose"
             )
         operation = "event.retry" if action == "retry" else "event.skip"
