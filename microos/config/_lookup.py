@@ -64,7 +64,7 @@ def may_have_dotted_key(path: str, documents: Sequence[bytes]) -> bool:
     return False
 
 
-@lru_cache(limits.CONFIG_VALUES)  # det: a pure function
+@lru_cache(limits.CONFIG_VALUES)
 def _pairs_of_segments(path: str) -> tuple[bytes, ...]:
     segments = path.encode("utf-8", "surrogatepass").split(b".")
     return tuple(map(b".".join, pairwise(segments[1:])))

@@ -140,6 +140,8 @@ EXEMPT = {
     "db/_database.py": ("_parse_skeleton", "caches a pure function"),
     "_kernel/execution/handle.py": ("*", "tells the threads of an application apart"),
     "config/_typed.py": ("*", "converts durations"),
+    "config/_lookup.py": ("_pairs_of_segments", "caches a pure function"),
+    "config/_paths.py": ("spellings", "caches a pure function"),
     "_base/telemetry/identity.py": (
         "identity",
         "names of the process, for its log and exported metrics alone",
