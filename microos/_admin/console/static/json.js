@@ -33,8 +33,8 @@ function build(container, entries) {
 }
 
 // Like JSON.parse, but large integers become BigInts, and a top-level number is a `RawJson`.
-// It also throws for a repeated key, whose first value would be lost.
-export function parse(text) {
+// With `uniqueKeys`, it also throws for a repeated key, whose first value would be lost.
+export function parse(text, { uniqueKeys = false } = {}) {
   JSON.parse(text); // This reports syntax errors, so the tokens below are known to be valid.
   const tokens = text.match(TOKEN);
   let position = 0;
@@ -47,7 +47,7 @@ export function parse(text) {
       entries.push([token === "{" ? read() : entries.length, read()]);
     position++;
     const keys = new Set();
-    for (const [key] of entries) {
+    for (const [key] of uniqueKeys ? entries : []) {
       if (keys.has(key)) throw new SyntaxError(`duplicate key ${JSON.stringify(key)}`);
       keys.add(key);
     }

@@ -24,7 +24,7 @@ const valueOf = (version) => exact(version, "value");
 
 function parseDraft(text) {
   try {
-    return { value: parse(text) };
+    return { value: parse(text, { uniqueKeys: true }) };
   } catch (error) {
     return { syntaxError: error.message.replace(/^JSON\.parse: |in JSON.*/g, "") };
   }
