@@ -54,7 +54,7 @@ def test_keys_are_parsed_from_base64_and_hex() -> None:
 
 @given(st.text(max_size=43))
 def test_invalid_key_raises_value_error(text: str) -> None:
-    with pytest.raises(ValueError, match=r"^(expected|key \d must be) [^\n]*$"):
+    with pytest.raises(ValueError, match=r"^(expected|key \d must be|the value is empty;) [^\n]*$"):
         parse_keys(text)
 
 
