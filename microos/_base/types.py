@@ -20,6 +20,8 @@ from typing import Any, NewType, Protocol, TypeVar
 
 import msgspec
 
+from microos._base.addresses.urls import redact_url
+
 from microos._base.failures.excerpts import quoted
 
 NodeId = NewType("NodeId", str)
@@ -133,8 +135,6 @@ def parse_address(text: str) -> Address:
             if ":" in match[2]:
                 ipaddress.IPv6Address(match[2])
             return Address(match[2], int(match[3]))
-    from microos._base.addresses.urls import redact_url  # Keeps `import microos` small.
-
     hint = ", which contains a space; separate addresses with commas" if " " in text else ""
     raise ValueError(f"expected HOST:PORT, got {redact_url(text)!r}{hint}")
 
