@@ -21,7 +21,6 @@ from typing import Any, NewType, Protocol, TypeVar
 import msgspec
 
 from microos._base.addresses.urls import redact_url
-
 from microos._base.failures.excerpts import quoted
 
 NodeId = NewType("NodeId", str)
