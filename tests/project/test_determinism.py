@@ -113,6 +113,7 @@ EXEMPT = {
     "log/_file.py": ("*", "real files"),
     "log/_formats.py": ("*", "formats given times"),
     "log/_logger.py": ("*", "the loggers of real applications; nodes emit diagnostic events"),
+    "log/_reconfiguration.py": ("*", "the logging configuration of the process"),
     "log/_repeats.py": ("*", "the loggers of the process; unused in the simulator"),
     "log/_output.py": ("*", "the log handlers of the process"),
     "_base/telemetry/metric.py": (
