@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import Any, Self
 
 
 class ConfigServer:
-    """Serves `body` with `status` until the `with` block exits."""
+    """Serves `body` with `status`, after `latency` seconds, until the `with` block exits."""
 
-    def __init__(self, body: str, *, status: int = 200) -> None:
+    def __init__(self, body: str, *, status: int = 200, latency: float = 0.0) -> None:
         self.body = body
         self.status = status
         outer = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
+                time.sleep(latency)
                 self.send_response(outer.status)
                 self.end_headers()
                 self.wfile.write(outer.body.encode())

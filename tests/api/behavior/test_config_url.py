@@ -20,7 +20,8 @@ async def test_a_hook_and_the_first_read_have_the_values_of_the_url(app: App) ->
         seen.append(microos.current_node().config.get("database"))
         yield
 
-    with ConfigServer('{"database": "live"}') as server:
+    # The response takes longer than joining the cluster usually does.
+    with ConfigServer('{"database": "live"}', latency=0.5) as server:
         async with app.opening(shop, config={"url": server.url}) as node:
             assert [*seen, node.config.get("database")] == ["live", "live"]
 
