@@ -17,14 +17,23 @@ def to_jsonable(value: Any) -> Any:
         return msgspec.to_builtins(value, str_keys=True, enc_hook=_read_only_mapping)
     # The value contains a None, boolean or tuple key, or a MessagePack extension type.
     except TypeError:
-        if isinstance(value, msgspec.Struct):
-            fields = msgspec.structs.asdict(value)
-            value = {name: part for name, part in fields.items() if part is not msgspec.UNSET}
-        if isinstance(value, msgspec.msgpack.Ext):
-            value = [value.code, value.data]
-        if isinstance(value, Mapping):
-            return {_json_key(key): to_jsonable(part) for key, part in value.items()}
-        return [to_jsonable(part) for part in value]
+        return _part_by_part(value)
+
+
+def _part_by_part(value: Any) -> Any:
+    """Convert a collection. Trying msgspec again at each level would take quadratic time."""
+    if isinstance(value, msgspec.Struct):
+        fields = msgspec.structs.asdict(value)
+        value = {name: part for name, part in fields.items() if part is not msgspec.UNSET}
+    if isinstance(value, msgspec.msgpack.Ext):
+        value = [value.code, value.data]
+    if isinstance(value, Mapping):
+        return {_json_key(key): _convert_part(part) for key, part in value.items()}
+    return [_convert_part(part) for part in value]
+
+
+def _convert_part(part: Any) -> Any:
+    return _part_by_part(part) if type(part) in (dict, list) else to_jsonable(part)
 
 
 def _read_only_mapping(value: Any) -> Any:
