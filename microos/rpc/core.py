@@ -51,7 +51,6 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
-from microos._base.failures.excerpts import quoted
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -1037,8 +1036,7 @@ def _validate_metadata(metadata: Mapping[str, str]) -> dict[str, str]:
         size = sum(len(text.encode()) for pair in metadata.items() for text in pair)
     except (AttributeError, UnicodeEncodeError) as error:
         raise RejectedError(
-            f"call metadata keys and values must be UTF-8-encodable strings, "
-            f"got {quoted(metadata)}",
+            f"call metadata keys and values must be UTF-8-encodable strings, got {metadata!r:.300}",
             reason="bad_request",
         ) from error
     if len(metadata) > limits.RPC_METADATA_PAIRS or size > limits.RPC_METADATA_MAX:

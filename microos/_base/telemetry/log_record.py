@@ -15,7 +15,9 @@ Threads: any.
 
 from __future__ import annotations
 
+import gc
 import json
+from collections import deque
 from collections.abc import Callable
 from enum import Enum
 from typing import Any, Literal
@@ -25,7 +27,6 @@ import msgspec
 from microos._base import limits
 from microos._base.addresses.urls import redact_urls
 from microos._base.failures.exceptions import redact_pydantic_input
-from microos._base.values.sizes import is_larger
 from microos.errors import MicroosError
 
 NAMES_MAX = 4096
@@ -39,6 +40,14 @@ Longer lists end with `+n`, where n is the number of omitted items. JSON output 
 
 REDACTION_MARGIN = 4096
 """The length of the longest secret that `safe_excerpt` hides wherever it occurs in a text."""
+
+_NUMBERS = frozenset((type(None), bool, int, float))
+_MARKS_OF_RECORDS = (
+    "__dataclass_fields__",
+    "__struct_fields__",
+    "__attrs_attrs__",
+    "__pydantic_fields__",
+)
 
 _SEPARATORS = frozenset(' "=')
 """The characters that delimit `name=value` pairs, so a value that contains one is quoted."""
@@ -193,10 +202,43 @@ def describe_error(error: BaseException, length: int) -> str:
 
 def is_too_large_to_show(value: Any) -> bool:
     """Return whether a value has so many items, or repeats them so often, that it isn't printed."""
-    try:
-        return is_larger(value, limits.SHOWN_VALUE_MAX)
-    except Exception:  # Its attributes may raise anything, and `repr` can cope with a cycle.
+    if type(value) in _NUMBERS:  # This test only saves time.
         return False
+    try:
+        return _shown_size(value, {}) > limits.SHOWN_VALUE_MAX
+    except Exception:  # A subclass may raise anything, and printing it will fail in the same way.
+        return False
+
+
+def _shown_size(value: Any, known: dict[int, int]) -> int:
+    """Count the items and characters that printing a value expands to, up to the limit.
+
+    Unlike a codec, `repr` shows every field of a record, and cuts a cycle short.
+    """
+    cls = type(value)  # Not `isinstance`, which would evaluate Django's lazy objects.
+    if issubclass(cls, (str, bytes, bytearray)):
+        return len(value)
+    if id(value) in known:
+        return known[id(value)]
+
+    parts: Any
+    if issubclass(cls, dict):
+        parts = [*dict.keys(value), *dict.values(value)]
+    elif issubclass(cls, (list, tuple, set, frozenset, deque)):
+        parts = value
+    elif any(hasattr(cls, name) for name in _MARKS_OF_RECORDS):
+        parts = gc.get_referents(value)  # This runs none of the application's code.
+    else:
+        return 0
+
+    known[id(value)] = size = len(parts)
+    for part in parts:
+        if size > limits.SHOWN_VALUE_MAX:
+            break
+        if type(part) not in _NUMBERS:
+            size += _shown_size(part, known)
+    known[id(value)] = size
+    return size
 
 
 def _str_or_placeholder(value: Any) -> str:

@@ -1,6 +1,6 @@
-"""Finds out whether a value is too large to encode or print, without expanding it.
+"""Finds out whether a value is too large to encode, without expanding it.
 
-Encoders and `repr` write an object once for each reference to it. Forty lists that each hold the
+Encoders write an object once for each reference to it. Forty lists that each hold the
 next one twice take 3 KB of memory, and a terabyte once they are written. So does a long string that
 a list repeats a million times. Checking the length of the output would come too late.
 
@@ -81,7 +81,7 @@ def _size_of_one(value: Any, shape: Shape, room: int, known: _Known) -> int:
     elif cls is shape.cls and shape.kind == "record" and cls is not dict:
         size = 0
         for name, part in _written_attributes(shape):
-            item = getattr(value, name, None)
+            item: Any = getattr(value, name, None)
             if type(item) is str:
                 size += len(item)
             elif type(item) not in _NUMBERS and not issubclass(type(item), SCALARS):
