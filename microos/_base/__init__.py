@@ -11,7 +11,7 @@ A module that only one package uses belongs in that package.
 | `addresses/` | URLs and IP addresses. |
 | `concurrency/` | Callbacks, events, pooled tasks, and the lock for state that threads share. |
 | `encoding/` | The codec of protocol messages, and stable hashes. |
-| `failures/` | Classifying, naming and unwrapping exceptions, and quoting input in their messages. |
+| `failures/` | Classifying, naming and unwrapping exceptions, and quoting input in them. |
 | `overload/` | Load shedding, and windows for bulk transfers. |
 | `process/` | The differences between Linux and macOS, forks, the interpreter and test runs. |
 | `python/` | Lazy exports, extras, and the inspection of arguments, signatures and fields. |

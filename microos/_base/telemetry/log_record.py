@@ -218,8 +218,9 @@ def _shown_size(value: Any, known: dict[int, int]) -> int:
     cls = type(value)  # Not `isinstance`, which would evaluate Django's lazy objects.
     if issubclass(cls, (str, bytes, bytearray)):
         return len(value)
-    if id(value) in known:
-        return known[id(value)]
+    key = id(value)  # det: only tells whether an object has been seen
+    if key in known:
+        return known[key]
 
     parts: Any
     if issubclass(cls, dict):
@@ -231,13 +232,13 @@ def _shown_size(value: Any, known: dict[int, int]) -> int:
     else:
         return 0
 
-    known[id(value)] = size = len(parts)
+    known[key] = size = len(parts)
     for part in parts:
         if size > limits.SHOWN_VALUE_MAX:
             break
         if type(part) not in _NUMBERS:
             size += _shown_size(part, known)
-    known[id(value)] = size
+    known[key] = size
     return size
 
 
