@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from microos._base.encoding.text import bare_secret
+from microos._base.encoding.text import bare_secret, decode_text
 from microos._cli.derived import custom
 from microos._cli.target import (
     CommandTarget,
@@ -63,9 +63,10 @@ def recover_account(target: CommandTarget, name: str) -> None:
 
 @custom("token issue")
 def issue_token(target: CommandTarget, **options: Any) -> None:
-    data = secret_input("Secret")
+    data, name = secret_input("Secret"), "Secret: standard input"
     with usage_errors():
-        secret = bare_secret(data, "Secret: standard input")
+        # A new password can't be piped with a NUL, but a stored one may have some.
+        secret = bare_secret(decode_text(data, name, allows_nul=True), name)
     try:
         target.run("token.issue", secret=secret, **options)
     except UnauthorizedError as error:

@@ -29,6 +29,7 @@ from microos._base.python.fields import (
     get_field,
     setting_types,
 )
+from microos.errors import SettingsError
 from microos.settings import Settings
 from microos.settings._settings import was_argument
 from microos.settings._sources import DEFAULT_FILE, read_environment, read_file
@@ -52,6 +53,9 @@ def without_application(settings: Settings, keep: Collection[str] = ()) -> Setti
 
     Args:
         keep: The settings that were passed as arguments.
+
+    Raises:
+        SettingsError: In a test, if a `.env` file can't be read as text.
     """
     run = current_test_run()
     if run is None:
@@ -110,7 +114,11 @@ def is_part_of(run: RunOrigin, pid: int) -> bool:
 def _values_at_start(run: RunOrigin) -> list[tuple[str, Any]]:
     """Return the relevant settings with which this process was started, from each source."""
     errors: list[str] = []  # `Settings.load` reports them.
-    environments = (run.environment, run.imported_environment, *env_files(run))
+    try:
+        environments = (run.environment, run.imported_environment, *env_files(run))
+    except ValueError as error:
+        reason = "a test needs the .env file to stay out of the application's cluster and engines"
+        raise SettingsError([f"{reason}, but {error}"]) from None
     sources = [read_environment(each, _TYPES) for each in environments]
     if os.path.isfile(DEFAULT_FILE) and DEFAULT_FILE.stat().st_mtime < run.time:
         sources.append(read_file(None, errors))

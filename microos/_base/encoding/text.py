@@ -25,16 +25,25 @@ _QUOTES = "'\"`\N{LEFT SINGLE QUOTATION MARK}\N{RIGHT SINGLE QUOTATION MARK}â€œâ
 _INVISIBLE = r"[\x00-\x1f\x7f-\x9f\u200b\u200e\u200f\u2028-\u202e\ufeff]"
 
 
-def decode_text(data: bytes, name: str, *, errors: str = "strict") -> str:
-    """Return UTF-8 as text without a byte order mark. Line endings stay as they are."""
+def decode_text(data: bytes, name: str, *, allows_nul: bool = False) -> str:
+    """Return UTF-8 as text without a byte order mark. Line endings stay as they are.
+
+    A NUL is refused, because UTF-16 without a byte order mark is often valid UTF-8 too, with a NUL
+    beside each letter.
+    """
     try:
-        return data.decode("utf-8-sig", errors)
+        text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
+        problem, before = "is not valid UTF-8", error.object[: error.start]
+    else:
+        if allows_nul or "\0" not in text:
+            return text
+        problem, before = "contains a NUL character", data.partition(b"\0")[0]
     # Outside the handler, this has no reference to the decoder's error, which holds the input.
+    line = before.count(b"\n") + 1
     raise ValueError(
-        f"{name} is not valid UTF-8 at line {line}; save it as UTF-8, rather than in an encoding "
-        "such as UTF-16 or Windows-1252"
+        f"{name} {problem} at line {line}; save it as UTF-8, rather than in an encoding such as "
+        "UTF-16 or Windows-1252"
     )
 
 
@@ -47,9 +56,8 @@ def read_bytes(source: Readable, size_max: int, name: str) -> bytes:
     if isinstance(source, str | os.PathLike):
         check_location(os.fspath(source), f"the path of {name}")
         with open(source, "rb") as file:
-            if (
-                os.fstat(file.fileno()).st_size <= size_max
-            ):  # A pipe or a device claims to be empty.
+            # This is only an optimization, since a pipe or a device claims to be empty.
+            if os.fstat(file.fileno()).st_size <= size_max:
                 return read_bytes(file, size_max, name)
     else:
         # `read` allocates all that it is asked for, and returns less only at the end.

@@ -19,6 +19,7 @@ from microos._base import limits
 from microos._base.encoding.text import decode_text, read_bytes
 from microos._base.process.test_runs import RunOrigin
 
+_COMMENT_LINE = re.compile(rb"(?<![^\r\n])[ \t]*#[^\r\n]*")
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
 _QUOTED = re.compile(r"""(["'])((?:\\.|[^\\])*?)\1""")
 _REFERENCE = re.compile(r"\$\{(\w+)(?::-([^}]*))?\}")
@@ -29,18 +30,20 @@ def env_files(run: RunOrigin) -> list[dict[str, str]]:
 
     A fixture that creates the application may load such a file, which looks just as if it had set
     the variables itself. Only their values tell the two apart.
+
+    Raises:
+        ValueError: If a file is too large, or isn't UTF-8 outside its comment lines.
     """
     files = []
     for directory in _searched_directories(run.directory):
         path = os.path.join(directory, ".env")
-        with suppress(OSError, ValueError):
+        with suppress(OSError):  # No loader in this process can open it either.
             # It may also be a virtual environment, or a pipe that would block us.
             if os.path.isfile(path) and os.path.getmtime(path) < run.time:
-                # The file isn't ours to refuse, and a comment in another encoding mustn't hide the
-                # application's engines from the tests' isolation.
                 with open(path, "rb") as file:
                     data = read_bytes(file, limits.TEXT_FILE_MAX, path)
-                text = decode_text(data, path, errors="replace")
+                # The file's own loader may accept Latin-1, which does no harm in a comment.
+                text = decode_text(_COMMENT_LINE.sub(b"", data), path)
                 files.append(parse_env_file(text, os.environ))
     return files
 

@@ -178,6 +178,17 @@ def test_a_piped_secret_loses_only_a_mark_and_a_line_ending(way: str, secret: st
         assert sent(*words, input=data)["secret"] == secret
 
 
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("ending", ["", "\r\n"])
+def test_a_new_secret_in_unmarked_utf_16_is_refused(encoding: str, ending: str) -> None:
+    data = f"tulip granite{ending}".encode(encoding)  # This happens to be valid UTF-8 too.
+
+    for words in (SET_SECRET, CREATE_USER, ("account", "update", "ann", "--secret")):
+        assert "UTF-16" in refusal(*words, input=data)
+    for words in (*FILE_OPTIONS, (*PEERING, "--ca-file")):
+        assert "UTF-16" in refusal(*words, save("key", data))
+
+
 def test_no_line_of_a_piped_secret_is_dropped() -> None:
     assert sent(*SET_SECRET, input=b"one\r\ntwo\n\n")["value"] == "one\r\ntwo\n"
     assert "several lines" in refusal(*CREATE_USER, input=b"one\ntwo\n")
@@ -245,6 +256,7 @@ def cluster() -> Iterator[Any]:
         ("ann", f" {PASSWORD} \n", PASSWORD),
         ("bob", f"\ufeff{PASSWORD}\r\n", f"\ufeff{PASSWORD}"),
         ("eve", f"{PASSWORD}\nlogin: eve\n", PASSWORD),
+        ("joe", "\0".join(PASSWORD), "\0".join(PASSWORD)),
     ],
 )
 def test_a_password_that_was_hashed_differently_still_logs_in(

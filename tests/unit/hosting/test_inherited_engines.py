@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 import microos
+from microos._base import limits
 from microos._base.process import test_runs
 from microos._base.process.env_file import parse_env_file
+from microos._hosting import isolation
 from microos._hosting.isolation import without_application
 from tests.support.processes import TIMEOUT
 
@@ -168,6 +170,47 @@ def test_the_env_file_counts_as_inherited_whenever_it_is_loaded(
     )
 
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.fixture
+def env_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The project's `.env` file, which the application has loaded during the test."""
+    origin = test_runs._OWN_ORIGIN._replace(directory=str(tmp_path), time=float("inf"))
+    monkeypatch.setattr(test_runs, "_OWN_ORIGIN", origin)
+    monkeypatch.setenv("MICROOS_KV__BACKEND", LIVE)
+    return tmp_path / ".env"
+
+
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
+def test_a_comment_in_the_env_file_may_have_any_encoding(env_file: Path, ending: str) -> None:
+    lines = ["# Café", "  # Zürich", f"MICROOS_KV__BACKEND={LIVE}"]
+    env_file.write_bytes(ending.join(lines).encode("latin-1"))
+
+    assert without_application(microos.Settings.load()).kv.backend == ""
+
+
+@pytest.mark.parametrize(
+    ("encoding", "padding", "cause"),
+    [
+        ("utf-16", 0, "is not valid UTF-8 at line 1"),
+        ("utf-16-le", 0, "UTF-16"),
+        ("latin-1", 0, "is not valid UTF-8 at line 3"),
+        ("utf-8", limits.TEXT_FILE_MAX, "is larger than"),
+    ],
+)
+def test_an_unreadable_env_file_stops_a_test_but_not_the_application(
+    env_file: Path, monkeypatch: pytest.MonkeyPatch, encoding: str, padding: int, cause: str
+) -> None:
+    password = "tülip" if encoding == "latin-1" else "tulip"
+    text = f"# Live\nMICROOS_KV__BACKEND={LIVE}\nPASSWORD={password}\n" + padding * "\n"
+    env_file.write_text(text, encoding)
+
+    with pytest.raises(microos.SettingsError, match=rf"/\.env .*{cause}") as caught:
+        without_application(microos.Settings.load())
+    assert "lip" not in str(caught.value)
+
+    monkeypatch.setattr(isolation, "current_test_run", lambda: None)
+    assert without_application(microos.Settings.load()).kv.backend == LIVE
 
 
 @pytest.mark.parametrize(
