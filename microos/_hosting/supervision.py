@@ -27,6 +27,7 @@ from microos.log._output import log_node_event
 
 if TYPE_CHECKING:
     from microos._hosting.workers.siblings import SiblingRegistry
+    from microos.config._loading import ConfigSources
 
 LIFETIME_MIN = 5.0
 """Seconds after opening before a node is replaced, so that a lasting fault causes no tight loop."""
@@ -75,20 +76,26 @@ def supervise(node: Any, replace: Callable[[], object]) -> None:
     Args:
         replace: Called in a new thread if the node has become unusable.
     """
-    kernel = features_of(handle_of(node)).kernel
-    watch = partial(_watch, kernel, replace)
+    features = features_of(handle_of(node))
+    kernel, sources = features.kernel, features.config_resolver.files_and_url
+    if sources is not None:
+        sources.forget_predecessor()
+    watch = partial(_watch, kernel, _Replacement(replace, sources))
     kernel.tasks.portal.marshal(kernel.tasks.spawn)(watch)
 
 
 class _Replacement:
     """Replaces a node that has become unusable, but not before it is `LIFETIME_MIN` old."""
 
-    def __init__(self, replace: Callable[[], object]) -> None:
+    def __init__(self, replace: Callable[[], object], sources: ConfigSources | None) -> None:
         self._replace = replace
+        self._sources = sources
         self._not_before = time.monotonic() + LIFETIME_MIN
 
     def schedule(self, reason: str) -> None:
         log_node_event(record("error", "node.failed", {"reason": reason}))
+        if self._sources is not None:  # One may have broken since, which would stop a first start.
+            self._sources.leave_behind()
         # The timer needs a thread of its own, because the node's event loop may be about to end.
         delay = self._not_before - time.monotonic()
         timer = threading.Timer(delay, self._replace)
@@ -96,10 +103,8 @@ class _Replacement:
         timer.start()
 
 
-async def _watch(kernel: Kernel, replace: Callable[[], object]) -> None:
+async def _watch(kernel: Kernel, replacement: _Replacement) -> None:
     """Wait until the node leaves, fails or crashes, and react as the module describes."""
-    replacement = _Replacement(replace)
-
     # Wait for a departure and a failure concurrently. Whichever comes first ends the other wait.
     try:
         async with trio.open_nursery() as nursery:

@@ -121,6 +121,17 @@ class ConfigSources:
         if errors and is_required:
             raise SettingsError(errors)
 
+    def leave_behind(self) -> None:
+        """Offer the last good values to the node that replaces this one in this process."""
+        for source in self._sources:
+            if source.has_values:
+                source.copy.leave_behind(source.layer)
+
+    def forget_predecessor(self) -> None:
+        """Withdraw what a failed node has offered to this one, which has opened."""
+        for source in self._sources:
+            source.copy.forget_predecessor()
+
     def problems(self) -> list[tuple[str, str]]:
         """Return the location and a description of each problem, for `microos doctor`."""
         found = []

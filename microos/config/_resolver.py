@@ -81,13 +81,14 @@ class ConfigResolver:
         """Whether a read has found that every layer has its values, which they never lose."""
 
         settings = kernel.settings.config
-        self._sources: ConfigSources | None = None
+        self.files_and_url: ConfigSources | None = None
+        """What loads the layers below the cluster's, if the settings name any."""
         if settings.files or settings.url:
             # This module loads an HTTP client, which takes more than 1 MB.
             from microos.config import _loading
 
-            self._sources = _loading.ConfigSources(kernel, self._notify)
-            self._below = self._sources.layers
+            self.files_and_url = _loading.ConfigSources(kernel, self._notify)
+            self._below = self.files_and_url.layers
         if settings.values:
             self._above.append(Environment(settings.values, self._exists, self._clock.now()))
         if settings.namespace != DEFAULT:
@@ -273,19 +274,19 @@ class ConfigResolver:
 
     async def load_sources(self, *, is_required: bool) -> None:
         """Read the files and the URL, before the node starts. See `ConfigSources.load`."""
-        if self._sources is not None:
-            await self._sources.load(is_required=is_required)
+        if self.files_and_url is not None:
+            await self.files_and_url.load(is_required=is_required)
 
     def source_problems(self) -> list[tuple[str, str]]:
         """See `ConfigSources.problems`."""
-        return [] if self._sources is None else self._sources.problems()
+        return [] if self.files_and_url is None else self.files_and_url.problems()
 
     def _require_complete(self, namespaces: Namespaces) -> None:
         """Raise `UnavailableError` if a layer is still missing, whose values would seem unset."""
         if BUILT_IN in namespaces:
             return  # Their readers follow them from the start, and do nothing while they are empty.
         self.cluster.require_loaded()
-        missing = "" if self._sources is None else self._sources.missing
+        missing = "" if self.files_and_url is None else self.files_and_url.missing
         if not missing:
             self._is_complete = True
         elif DEFAULT in namespaces:

@@ -346,7 +346,7 @@ def _unexplained_unreadiness(node: NodeSnapshot, snapshot: ClusterSnapshot) -> s
         return ""
     if not node.advert.writable or not snapshot.own.leader:
         return ""  # `_check_disks` or `_check_leader` reports the root cause.
-    return node.usage.reason
+    return node.usage.reason or node.symptoms.missing_config
 
 
 def _check_unresponsive(snapshot: ClusterSnapshot) -> Iterator[Finding]:

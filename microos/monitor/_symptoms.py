@@ -102,6 +102,8 @@ class Symptoms(msgspec.Struct, frozen=True):
     """The database and the name of each served table that has been dropped or replaced."""
     config_sources: Annotated[tuple[tuple[str, str], ...], _Bounded] = ()
     """The path or the URL of a config source, and what is wrong with it, for each problem."""
+    missing_config: str = ""
+    """Which config sources keep the node from running its application, if that is all it lacks."""
 
 
 _decode: Decoder[Symptoms] = Decoder(Symptoms)
@@ -132,6 +134,7 @@ def collect_symptoms(
         # The time that a write spent waiting for a CPU says nothing about the disk.
         sync_latency, sync_pending = group.disk_latency(since=kernel.starvation.last_short_at)
 
+    readiness = kernel.readiness
     return Symptoms(
         circuits=tuple(routing.open_circuits()[:ITEMS_MAX]),
         rejected=_rejected(kernel)[:ITEMS_MAX],
@@ -147,6 +150,7 @@ def collect_symptoms(
         chunk_read_error="" if events is None else events.read_error,
         invalid_config=config_values.invalid_paths()[:ITEMS_MAX],
         config_sources=tuple(config_sources[:ITEMS_MAX]),
+        missing_config=readiness.missing_config() if readiness.has_state.is_set() else "",
         is_stale=kernel.log.is_stale,
         failovers=tuple(routing.failovers(clock.now() - FAILOVER_WINDOW)[:ITEMS_MAX]),
         ambiguous_services=tuple(ambiguous[:ITEMS_MAX]),

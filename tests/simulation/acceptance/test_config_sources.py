@@ -99,6 +99,10 @@ def test_nothing_runs_until_the_url_has_been_read(client: bool, has_hook: bool) 
         assert not cluster[0].discovery.instances("shop")
         [problem] = await source_problems(cluster)
         assert "503" in problem
+        found = await cluster[0].monitor.findings(test_network=True)
+        [outage] = [each for each in found if each.check == "node_not_ready"]
+        assert (outage.level, outage.subject) == ("critical", node.name)
+        assert server.url in outage.problem
         assert seen == []
 
         server.status = 200
@@ -109,6 +113,22 @@ def test_nothing_runs_until_the_url_has_been_read(client: bool, has_hook: bool) 
 
     with ConfigServer('{"database": "live"}', status=503) as server:
         run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [shop] * number)
+
+
+def test_voters_that_cannot_reach_the_url_form_a_cluster_and_say_why_they_are_not_ready() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        for number in range(3):
+            await cluster.open(number, config={"url": server.url})
+        await cluster[0].config.set("limit", 5, timeout=30)
+        await cluster.sleep(5)
+
+        found = await cluster[0].monitor.findings(test_network=True)
+        reasons = [each.problem for each in found if each.check == "node_not_ready"]
+        assert len(reasons) == 3
+        assert all("503" in reason for reason in reasons)
+
+    with ConfigServer("{}", status=503) as server:
+        run_cluster(scenario, 3, first=0, seeds=1)
 
 
 @pytest.mark.parametrize("changes", [{"client": True}, {}], ids=["client", "member"])

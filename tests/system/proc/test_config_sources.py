@@ -157,3 +157,44 @@ def test_a_reload_keeps_the_last_good_values(machine: Machine, workers: int) -> 
     server.terminate()
     assert server.wait(TIMEOUT) == 0
     assert set(copies()) <= set(before)
+
+
+FAILING_NODE = """
+import pathlib, time
+import microos.blocking
+from microos._hosting import supervision
+from microos._node.internals import features_of
+
+supervision.LIFETIME_MIN = 0.0
+file = pathlib.Path("shop.toml")
+node = microos.blocking.lazy()
+
+
+async def crash():
+    raise ZeroDivisionError
+
+
+first = features_of(node._opened()).kernel
+file.write_text("limit = 6\\n=")
+first.tasks.portal.marshal(first.tasks.spawn)(crash)
+while node._failure is None and (node._node is None or features_of(node._node).kernel is first):
+    time.sleep(0.01)
+print(node.config.get("limit"))
+
+node.close()
+try:
+    node.wait_ready()
+except microos.errors.SettingsError:
+    print("refused")
+"""
+
+
+def test_only_the_successor_of_a_failed_node_gets_its_values(machine: Machine) -> None:
+    (machine.path / "shop.toml").write_text("limit = 5")
+    (machine.path / "shop.py").write_text(FAILING_NODE)
+    before = copies()
+
+    script = machine.start("exec python shop.py", config__files="shop.toml")
+
+    assert script.communicate(timeout=2 * TIMEOUT)[0].split() == ["5", "refused"]
+    assert set(copies()) <= set(before)

@@ -35,7 +35,7 @@ from microos._kernel.execution.current_node import current_node
 from microos._node.node import Node
 from microos.config._messages import DocumentChanged
 from microos.discovery._instance import Instance
-from microos.errors import MicroosError
+from microos.errors import MicroosError, NoQuorumError
 from microos.kv._caching.cached import cached
 from microos.service._service import Service
 from microos.sync._lock import Lease
@@ -230,7 +230,8 @@ class FeatureUsers:
                 if self._chance.random() < 0.2:
                     with suppress(MicroosError):
                         await self._add(node)
-                self._checker.check_history(node)
+                with suppress(NoQuorumError):  # The node may not have the config yet.
+                    self._checker.check_history(node)
 
     async def _stampede(self, node: Node) -> None:
         """Request the cached value at the same moments as all other nodes, in the quiet tail."""
