@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import traceback
 from collections.abc import Callable
 from importlib import import_module
 from operator import attrgetter
@@ -13,6 +12,7 @@ from types import ModuleType
 from typing import Any
 
 from microos._base.security.paths import why_untrusted
+from microos._base.telemetry.tracebacks import printable_traceback
 from microos.errors import SettingsError
 
 LAUNCHERS = ("microos", "trio", "asyncio", "importlib", "contextlib", "concurrent")
@@ -34,7 +34,7 @@ def format_failure(error: BaseException) -> str:
     # If no frame is the application's, show them all. A `SyntaxError` names its own location.
     if frames is None and not isinstance(error, SyntaxError):
         frames = error.__traceback__
-    return "".join(traceback.format_exception(type(error), error, frames))
+    return printable_traceback(error.with_traceback(frames))
 
 
 def split_target(target: str) -> tuple[str, str]:

@@ -60,7 +60,8 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.gossip.diagnostics import MemberJoined, MemberLeft, MemberReaped
-from microos.log._output import log_node_event
+from microos.log._escaping import escape_own_logs
+from microos.log._output import keep_logging, log_node_event
 from microos.log._repeats import SUMMARY_INTERVAL, repeats
 from microos.service._service import Service
 from microos.settings import Settings
@@ -228,6 +229,8 @@ def make_observer(
         logs_neighbors: Whether those include the arrivals and departures of this machine's other
             processes. Under a server, each recycled worker would cause a line in every other one.
     """
+    keep_logging()
+    escape_own_logs()
     converter = DiagnosticConverter()
     own_hosts = cache(platform.interface_addresses)
     neighbors: set[str] = set()

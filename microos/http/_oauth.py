@@ -476,7 +476,8 @@ def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, s
         name, _, secret = b64decode(value, validate=True).decode().partition(":")
     except ValueError as error:
         raise _oauth_error(
-            "invalid_client", "the Authorization header cannot be decoded"
+            "invalid_client",
+            "the Authorization header isn't Base64 of UTF-8; send the secret in the form instead",
         ) from error
     name = unquote(name)  # A name has no space or percent sign, so it has only one reading.
     if "client_secret" in form or form.get("client_id", name) != name:

@@ -55,7 +55,7 @@ BUFFERED = "microos_buffered"
 """The attribute that marks a task's record as already being in the buffer for `node.logs`."""
 
 TRACEBACK = "microos_traceback"
-"""The record attribute that holds the traceback of a node's event, before it was escaped."""
+"""The record attribute that holds a traceback of ours before it was escaped."""
 
 STANDARD_ATTRIBUTES = {
     *vars(logging.makeLogRecord({})),
@@ -187,9 +187,9 @@ class ConsoleFormatter(logging.Formatter):
         level = escape_line(record.levelname.lower())
         color = COLORS.get(level) if self._has_colors else None
         padded = f"{level:<7}" if color is None else f"\x1b[{color}m{level:<7}\x1b[0m"
-        text = escape_for_terminal(
-            "\n".join([f"{record.name}: {message_of(record)}", *tracebacks_of(record)])
-        )
+        text = f"{escape_line(record.name)}: {message_of(record)}"
+        for traceback in tracebacks_of(record):
+            text += escape_for_terminal(f"\n{traceback}")
         return f"{clock} {padded} {redact_urls(text)}"
 
 

@@ -17,7 +17,6 @@ import logging
 import pickle
 import re
 import sys
-import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -36,6 +35,7 @@ from microos._base import limits
 from microos._base.process import platform
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error
+from microos._base.telemetry.tracebacks import printable_traceback
 from microos.log._formats import (
     BUFFERED,
     IMMUTABLE,
@@ -52,6 +52,7 @@ from microos.log._levels import own_level
 from microos.log._logger import StructuredMessage
 from microos.log._output import BackgroundHandler, resume_logging, uninstall
 from microos.log._recent import recent
+from microos.log._reconfiguration import LastingHandler, guard_configuration
 
 T = TypeVar("T")
 
@@ -139,6 +140,10 @@ class LogShipper:
                     # The import has called `basicConfig`, say, and the worker has replaced that
                     # handler with one that prints our copy. Other loggers keep their handlers.
                     logging.root.removeHandler(handler)
+        if any(kind.startswith(BackgroundHandler.__name__) for _, kind, _ in worker_handlers):
+            # A task that runs a migration must not end the logs of this child's later tasks.
+            logging.root.addHandler(LastingHandler(prints=True))
+        guard_configuration()
         self._imported = {logger.name: _keys_of(logger) for logger in all_loggers()}
         resume_logging()
 
@@ -300,8 +305,8 @@ def emit_forwarded(data: bytes) -> None:
     """Do what remains to be done with a record from a `LogShipper`."""
     try:
         Context().run(_emit, pickle.loads(data))
-    except Exception:
-        _report_failure()
+    except Exception as error:
+        _report_failure(error)
 
 
 def _emit(forwarded: ForwardedRecord) -> None:
@@ -352,19 +357,19 @@ def _emit_copy(record: logging.LogRecord, forwarded: ForwardedRecord) -> None:
         try:
             if record.levelno >= handler.level:
                 handler.handle(record)
-        except Exception:
-            _report_failure()
+        except Exception as error:
+            _report_failure(error)
     if not forwarded.was_captured:
         remainder.addHandler(logging.NullHandler())
         remainder.callHandlers(record)  # This is where Sentry listens.
 
 
-def _report_failure() -> None:
+def _report_failure(error: Exception) -> None:
     """Print the exception of an application's filter or handler, which must not stop the node."""
     with suppress(Exception):
         sys.stderr.write(
             "microos.log: a task's log record failed in the worker; a filter or handler that needs "
-            f"the task's context must be set up on import\n{traceback.format_exc()}"
+            f"the task's context must be set up on import\n{printable_traceback(error)}"
         )
 
 

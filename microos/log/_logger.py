@@ -28,7 +28,12 @@ from types import FrameType, TracebackType
 from typing import Any, NoReturn
 
 from microos._base.failures.excerpts import quoted
-from microos._base.telemetry.log_record import format_value, is_too_large_to_show, safe_str
+from microos._base.telemetry.log_record import (
+    escape_for_terminal,
+    format_value,
+    is_too_large_to_show,
+    safe_str,
+)
 
 ExceptionInfo = (
     tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
@@ -67,7 +72,7 @@ class StructuredMessage:
             f"{format_value(key)}={value if isinstance(value, float) else format_value(value)}"
             for key, value in self.fields.items()
         )
-        return " ".join([self.text, *fields])
+        return " ".join([escape_for_terminal(self.text), *fields])
 
 
 def level_number(level: str) -> int:

@@ -42,6 +42,11 @@ from microos.log._formats import (
 )
 from microos.log._logger import RATE, StructuredMessage, level_number, set_rate
 from microos.log._recent import recent
+from microos.log._reconfiguration import (
+    LastingHandler,
+    guard_configuration,
+    remove_console_handlers,
+)
 
 if TYPE_CHECKING:
     from microos.log._file import RotatingLogFile
@@ -153,11 +158,13 @@ def _add_to_buffer(record: logging.LogRecord) -> None:
         recent.add(record)
 
 
-class BackgroundHandler(logging.Handler):
+class BackgroundHandler(LastingHandler):
     """A non-blocking handler that queues records for the outputs and the in-memory buffer."""
 
     def __init__(self, outputs: Sequence[LogOutput]) -> None:
-        super().__init__()
+        super().__init__(
+            prints=any(isinstance(each.destination, StandardStream) for each in outputs)
+        )
         self.outputs = outputs
         buffer = BackgroundSender(
             "microos-log",
@@ -210,6 +217,8 @@ def log_node_event(event: LogRecord, *, emit: bool = True) -> None:
     setattr(record, IDENTITY, identity.copy())
     recent.add(record)
     logger = logging.getLogger(NODE_LOGGER)
+    if logger.disabled:
+        guard_configuration()  # See `keep_logging`.
     if emit and logger.isEnabledFor(record.levelno):
         logger.handle(record)
 
@@ -257,8 +266,6 @@ def setup(
             control characters.
         OSError: If the file can't be opened for writing.
     """
-    from microos.log._reconfiguration import guard_configuration  # This loads `logging.config`.
-
     root_level = level if isinstance(level, int) else level_number(level)
     if not rate_max > 0.0:  # This rejects NaN too.
         raise ValueError(f"rate_max must be positive (or math.inf for no limit), got {rate_max}")
@@ -278,7 +285,7 @@ def setup(
             outputs.append(LogOutput(formatter, StandardStream(_STDERR, "standard error")))
 
         install(outputs, root_level)
-        guard_configuration(_restore_outputs)
+        guard_configuration()
         if sys.excepthook is sys.__excepthook__:  # Leave anyone else's hook in place.
             sys.excepthook = _log_uncaught
 
@@ -300,7 +307,7 @@ def install(outputs: Sequence[LogOutput], level: int) -> None:
     """Send all records of the process to `outputs`, and set the level of the root logger."""
     global _handler
     root = logging.getLogger()
-    _remove_console_handlers()
+    remove_console_handlers()
     for name in SERVERS:
         logger = logging.getLogger(name)
         logger.handlers.clear()
@@ -310,20 +317,12 @@ def install(outputs: Sequence[LogOutput], level: int) -> None:
     root.setLevel(level)
 
 
-def _remove_console_handlers() -> None:
-    for handler in list(logging.root.handlers):
-        if type(handler) is logging.StreamHandler:
-            logging.root.removeHandler(handler)
-
-
-def _restore_outputs(level: int) -> None:
-    """Put our handler back if a configuration has removed it, and the root level if that rose."""
-    if _handler is None or _handler in logging.root.handlers:
-        return
-    if any(isinstance(output.destination, StandardStream) for output in _handler.outputs):
-        _remove_console_handlers()  # They would print each line a second time.
-    logging.root.addHandler(_handler)
-    logging.root.setLevel(min(level, logging.root.level))
+def keep_logging() -> None:
+    """Protect the outputs that the process has now, when the application has had its say."""
+    # The guard is slow to import. A script that has no use for it yet gets it once a library has
+    # disabled the node's logger.
+    if _handler is not None or "logging.config" in sys.modules:
+        guard_configuration()
 
 
 def uninstall() -> None:
@@ -384,7 +383,7 @@ def _log_uncaught(
     if issubclass(kind, Exception) and _handler is not None:
         logger = logging.getLogger("microos.log")
         logger.critical("uncaught exception", exc_info=(kind, error, traceback))
-        if any(isinstance(output.destination, StandardStream) for output in _handler.outputs):
+        if _handler.prints:
             return
     sys.__excepthook__(kind, error, traceback)
 

@@ -18,7 +18,6 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from contextvars import Token
 from functools import cache
 from http import HTTPMethod
 from importlib.metadata import entry_points
@@ -121,11 +120,13 @@ class _OtelTracer:
             current.trace_flags & RANDOM,
         )
 
-    def enter(self, span: RecordedSpan) -> Token[context.Context]:
-        return context.attach(_as_parent(span))
+    def enter(self, span: RecordedSpan) -> context.Context:
+        previous = context.get_current()
+        context.attach(_as_parent(span))
+        return previous
 
-    def leave(self, token: Token[context.Context]) -> None:
-        context.detach(token)
+    def leave(self, token: context.Context) -> None:
+        context.attach(token)  # `detach` only works in the task that has called `attach`.
 
 
 class _OtelSpanProcessor(SpanProcessor):

@@ -18,9 +18,12 @@ import microos
 from microos import blocking
 from microos._admin.operations import operations
 from microos._base.telemetry.log_record import LogRecord
+from microos._cli.importing import format_failure
 from microos._cli.target import CommandTarget, defaults, print_json
+from microos._hosting.host import make_observer
 from microos.errors import RejectedError, SettingsError
 from microos.log._formats import ConsoleFormatter, EcsFormatter, to_logging_record
+from microos.log._repeats import repeats
 from tests.support import terminal
 
 CONTROLS = "\x1b\x07\x08\r\x7f\x85\x9b\u202e\u2066\u2028\U000e0041"
@@ -137,6 +140,56 @@ def test_a_failure_is_logged_as_text(formatter: logging.Formatter, error: Except
     assert_is_text(line)
     if isinstance(formatter, EcsFormatter):
         assert json.loads(line)["error.stack_trace"] == traceback
+
+
+def failures() -> list[Exception]:
+    caused, noted = ValueError("plain"), ValueError("plain")
+    caused.__cause__ = ValueError(HOSTILE)
+    noted.add_note(HOSTILE)
+    return [ValueError(HOSTILE), caused, noted, ExceptionGroup("all", [ValueError(HOSTILE)])]
+
+
+@pytest.mark.parametrize("error", failures())
+def test_each_of_our_loggers_writes_text_through_the_handlers_of_python(
+    error: Exception, caplog: pytest.LogCaptureFixture
+) -> None:
+    sources = "".join(each.read_text() for each in Path(microos.__file__).parent.rglob("*.py"))
+    # The other two only log once our own formatters are installed.
+    names = {*re.findall(r'getLogger\("(microos.*?)"', sources)} - {"microos.log", "microos.dev"}
+    make_observer(None)  # Every node does this as it opens.
+
+    for name in names:
+        repeats.reset()
+        logging.getLogger(name).error("the task %s is lost", HOSTILE, exc_info=error)
+
+    assert len(caplog.records) == len(names)
+    for record in caplog.records:
+        assert_is_text(logging.Formatter().format(record))
+        line = json.loads(EcsFormatter({}).format(record))
+        assert line["message"] == f"the task {HOSTILE} is lost"
+        assert "\x1b" in line["error.stack_trace"]
+
+
+def test_an_ordinary_record_keeps_its_template_and_its_exception() -> None:
+    make_observer(None)
+    logger = logging.getLogger("microos.celery")
+    record = logger.makeRecord(
+        logger.name, logging.ERROR, "", 0, "%s is lost", ("é",), (ValueError, ValueError("a"), None)
+    )
+
+    assert logger.filter(record)
+    assert (record.msg, record.args, record.exc_text) == ("%s is lost", ("é",), None)
+
+
+def test_a_structured_message_is_text_without_setup(caplog: pytest.LogCaptureFixture) -> None:
+    microos.log.get("shop").error("no order %s", HOSTILE)
+    assert_is_text(caplog.records[0].getMessage())
+
+
+@pytest.mark.parametrize("error", failures())
+def test_a_crash_is_printed_as_text(error: Exception) -> None:
+    assert "forged" in format_failure(error)
+    assert_is_text(format_failure(error))
 
 
 @pytest.mark.proc

@@ -20,13 +20,13 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from typing import Annotated, Any, Literal, NamedTuple, NoReturn
 
 import msgspec
 
 from microos._base import limits
-from microos._base.concurrency.blocks import ends_in_turn
+from microos._base.concurrency.blocks import restore
 from microos._base.failures.excerpts import quoted
 from microos._base.ordered_set import OrderedSet
 from microos._base.python.fields import closest_name
@@ -285,13 +285,14 @@ class acting_as:
         None
     """
 
-    __slots__ = ("_identity", "_is_entered", "_is_own", "_outer")
+    __slots__ = ("_identity", "_is_entered", "_is_own", "_outer", "_token")
 
     def __init__(self, identity: Identity | None) -> None:
         self._identity = identity
         self._is_own = identity is None
         self._is_entered = False
         self._outer: acting_as | None = None
+        self._token: Token[acting_as | None] | None = None
 
     def __enter__(self) -> None:
         if self._is_entered:
@@ -303,13 +304,15 @@ class acting_as:
         # `end_acting` also takes effect in copied contexts.
         self._is_entered = True
         self._outer = _acting.get()
-        _acting.set(self)
+        self._token = _acting.set(self)
 
     def __exit__(self, kind: object, *_: object) -> None:
         end_acting(self)
-        if ends_in_turn(self, _acting.get(), kind):
-            _acting.set(self._outer)
+        token, self._token = self._token, None
+        if token is not None and restore(_acting, token, self, kind):
             self._outer = None
+        elif self._outer is not None and self._outer._token is None:
+            self._outer = self._outer._outer  # It has ended, and a loop would chain them endlessly.
 
 
 def end_acting(block: acting_as) -> None:

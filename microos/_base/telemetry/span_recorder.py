@@ -25,11 +25,12 @@ lock.
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from itertools import count
 from math import inf
 from random import Random as SystemRandom
@@ -39,7 +40,7 @@ from typing import Any, Protocol, Self
 import msgspec
 
 from microos._base import limits
-from microos._base.concurrency.blocks import ends_in_turn
+from microos._base.concurrency.blocks import restore
 from microos._base.failures.exceptions import is_load_symptom, unwrap_group
 from microos._base.telemetry.durations import SERVER_ERROR, SpanDurations, is_callers_fault
 from microos._base.telemetry.log_record import describe_error, safe_str
@@ -181,11 +182,12 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
     """The node that responded. Only set if the call succeeded on its first attempt."""
     attempts: tuple[CallAttempt, ...] = ()
     """Every attempt of the call. Only set if the first attempt failed or was hedged."""
-    _is_entered: bool = False
+    _context_token: Token[RecordedSpan | None] | None = None
+    """Restores the span that was current before this one. Only set inside the `with` block."""
     _outer: RecordedSpan | None = None
     """The span that was current when this one was entered."""
     _is_abandoned: bool = False
-    """Whether it has ended out of turn (`ends_in_turn`), and must not become current again."""
+    """Whether it has ended out of turn (see `restore`), and so no longer counts as current."""
     _external_token: Any = None
     """Restores the current span of the `ExternalTracer`, if there is one."""
     is_failure: bool = False
@@ -285,31 +287,36 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         self.trace.retain(is_symptom=is_symptom)
 
     def __enter__(self) -> Self:
-        if not (self._is_entered or self._is_abandoned):  # Or the outer spans could form a loop.
-            self._outer = _current.get()
-        self._is_entered = True
-        _current.set(self)
+        if self._context_token is None and not self._is_abandoned:  # Or `_outer` could form a loop.
+            self._outer = current_span()
+        self._context_token = _current.set(self)
         if external_tracer is not None:
             self._external_token = external_tracer.enter(self)
         return self
+
+    def _leave(self, kind: object) -> None:
+        """Make the outer span current again, unless that would take another request's away."""
+        token, self._context_token = self._context_token, None  # It keeps the outer span alive.
+        if token is None:
+            return  # The span was never entered.
+        outer = self._outer
+        if restore(_current, token, self, kind):
+            self._outer = None
+            if external_tracer is not None:
+                external_tracer.leave(self._external_token)
+            if outer is None or not outer._is_abandoned:
+                return
+        else:
+            self._is_abandoned = True
+            if outer is not None and outer._is_abandoned:  # A loop would build an endless chain.
+                self._outer, self._external_token = outer._outer, outer._external_token
+        current_span()  # This takes abandoned spans from the external tracer too.
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """End the span, buffer it, and decide whether its trace is worth storing."""
         # Every operation passes through here, so the common case calls as little as it can.
 
-        if self._is_entered:
-            self._is_entered = False
-            current = _current.get()
-            if current is self or ends_in_turn(self, current, kind):
-                left = self
-                while left._outer is not None and left._outer._is_abandoned:
-                    left = left._outer
-                _current.set(left._outer)
-                if external_tracer is not None:
-                    external_tracer.leave(left._external_token)
-                self._outer = None  # The buffer would keep it alive.
-            else:
-                self._is_abandoned = True
+        self._leave(kind)
 
         trace = self.trace
         recorder = trace.recorder
@@ -354,17 +361,14 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         """Make one of this call's attempts the parent of a block's spans and `headers`."""
         # An attempt's span ID is always its call's plus its number. The stand-in only carries that
         # ID, and never ends, because `record_attempt` is what records an attempt.
-        stand_in = msgspec.structs.replace(self, kind="attempt", id=self.id + number)
-        token = _current.set(stand_in)
-        tracer = external_tracer  # OpenTelemetry has a current span of its own.
-        external_token = None if tracer is None else tracer.enter(stand_in)
+        stand_in = msgspec.structs.replace(
+            self, kind="attempt", id=self.id + number, _context_token=None, _is_abandoned=False
+        )
+        stand_in.__enter__()
         try:
             yield
         finally:
-            if tracer is not None:
-                tracer.leave(external_token)
-            with suppress(ValueError):  # The block may exit in another context.
-                _current.reset(token)
+            stand_in._leave(sys.exc_info()[0])
 
 
 class OpenSpan(msgspec.Struct, eq=False, gc=False):
@@ -599,7 +603,7 @@ class SpanRecorder:
         durations: DurationSink | None = None,
     ) -> RecordedSpan:
         """Start a child of the current span, or a new trace if there is no current span."""
-        outer = _current.get()
+        outer = current_span()
         external = None if external_tracer is None else external_tracer.parent()
         if outer is None:
             root = self.received(kind, name, external, fields, durations)
@@ -882,6 +886,7 @@ def _portable(span: RecordedSpan) -> PortableSpan:
         name=safe_str(span.name),
         fields=fields,
         durations=None,
+        _context_token=None,
         _outer=None,
         _external_token=None,
     )
@@ -928,7 +933,7 @@ def set_external_tracer(tracer: ExternalTracer) -> None:
 
 def current_recorder() -> SpanRecorder:
     """Return the recorder for a span that isn't associated with a particular node."""
-    outer = _current.get()
+    outer = current_span()
     if outer is not None:
         return outer.trace.recorder
     return recorders[0] if recorders else _without_node
@@ -977,7 +982,7 @@ def internal_work() -> Iterator[None]:
     The web console polls continuously, and its requests would otherwise crowd out the application's
     traces.
     """
-    outer = _current.get()
+    outer = current_span()
     if outer is not None:  # The tracing middleware has already started a request span.
         outer.kind = INTERNAL
         outer.trace.is_internal = True
@@ -994,7 +999,16 @@ def is_in_trace() -> bool:
 
 def current_span() -> RecordedSpan | None:
     """Return the current span, or None outside of any span."""
-    return _current.get()
+    current = _current.get()
+    # A span that has ended in another context couldn't take itself out of this one.
+    while current is not None and current._is_abandoned:
+        if external_tracer is not None:
+            external = external_tracer.parent()
+            if external is not None and external.span == current.id:
+                external_tracer.leave(current._external_token)
+        current = current._outer
+        _current.set(current)
+    return current
 
 
 def headers() -> dict[str, str]:
@@ -1008,7 +1022,7 @@ def headers() -> dict[str, str]:
         ...     microos.trace.headers()
         {'traceparent': '00-...'}
     """
-    current = _current.get()
+    current = current_span()
     if current is None:
         return {}
     trace = current.trace

@@ -1,4 +1,4 @@
-"""Formats the tracebacks of failed spans.
+"""Formats tracebacks, for failed spans and for terminals.
 
 `traceback.format_exception` takes up to a millisecond, which is too slow to run for every request
 of an error storm. A storm repeats the same few stacks, however, so each stack is formatted once,
@@ -9,15 +9,21 @@ Threads: any.
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from functools import lru_cache
 from itertools import dropwhile
-from traceback import StackSummary, walk_tb
+from traceback import StackSummary, format_exception, walk_tb
 from types import FrameType
 
 from microos._base import limits
 from microos._base.failures.exceptions import is_microos_module
-from microos._base.telemetry.log_record import describe_error, safe_excerpt, safe_str
+from microos._base.telemetry.log_record import (
+    describe_error,
+    escape_for_terminal,
+    safe_excerpt,
+    safe_str,
+)
 from microos.errors import MicroosError
 
 EXCEPTIONS_SHOWN = 8
@@ -59,6 +65,26 @@ def capture_traceback(error: BaseException) -> tuple[str, ...]:
 def stacks_of(parts: tuple[str, ...]) -> tuple[str, ...]:
     """Return just the stacks from the result of `capture_traceback`."""
     return parts[1::3]
+
+
+def is_plain_text(error: BaseException) -> bool:
+    """Return whether each message and note in an exception's traceback is one printable line."""
+    linked = [each for _, each in _flatten(error, "", [])]
+    texts: list[object] = [*linked]
+    for each in linked:
+        notes = getattr(each, "__notes__", None)
+        texts += notes if isinstance(notes, list) else [notes]
+    return len(linked) < EXCEPTIONS_VISITED and all(safe_str(each).isprintable() for each in texts)
+
+
+def printable_traceback(error: BaseException) -> str:
+    """Return Python's own traceback, escaped if its messages could control a terminal."""
+    text = "".join(format_exception(error))
+    return text if is_plain_text(error) else escape_for_terminal(text.rstrip("\n")) + "\n"
+
+
+def print_traceback(error: BaseException) -> None:
+    sys.stderr.write(printable_traceback(error))
 
 
 def _omit_middle(linked: list[tuple[str, BaseException]]) -> list[tuple[str, BaseException]]:

@@ -20,7 +20,6 @@ import socket
 import subprocess
 import sys
 import threading
-import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from functools import partial
@@ -32,6 +31,7 @@ from microos._base.process import platform
 from microos._base.process.forks import close_in_children
 from microos._base.process.interpreter import python_command
 from microos._base.telemetry.log_record import log_event
+from microos._base.telemetry.tracebacks import print_traceback
 from microos._base.version import microos_version
 from microos._hosting.servers.app_server import SERVER_SIGNALS
 from microos._hosting.workers.lifetime import CompanionLifetime
@@ -326,7 +326,7 @@ def run_companion(role: str, application: str, lock_descriptor: int) -> None:
         run(starter.respond)
     except Exception as error:
         if not (isinstance(error, MicroosError) and starter.respond(error)):
-            traceback.print_exc()
+            print_traceback(error)
     finally:
         # If gunicorn is a container's first process, it adopts this one. It would mistake another
         # status for that of a worker that has failed to boot, and shut down.

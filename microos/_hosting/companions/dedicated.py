@@ -18,11 +18,11 @@ import pickle
 import socket
 import sys
 import time
-import traceback
 from collections.abc import Callable
 
 from microos._base.process import platform
 from microos._base.process.forks import close_in_children
+from microos._base.telemetry.tracebacks import print_traceback
 from microos._hosting.companions.companion import run_companion
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.detection import declare_server
@@ -73,8 +73,8 @@ def _fork_template(application: str) -> socket.socket:
             platform.set_process_title("template", application)
             if descriptors := serve_forks(theirs):
                 _become_runner(application, *descriptors)
-        except BaseException:
-            traceback.print_exc()
+        except BaseException as error:
+            print_traceback(error)
         finally:
             os._exit(0)
     theirs.close()

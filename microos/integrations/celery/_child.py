@@ -7,7 +7,6 @@ import logging
 import os
 import signal
 import threading
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -22,6 +21,7 @@ from celery.exceptions import (
 )
 
 from microos._base.python.internals import read_internal
+from microos._base.telemetry.tracebacks import print_traceback
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.membership.starvation import SUSPENSION_MIN
 from microos.integrations.celery._worker import worker_of
@@ -87,7 +87,7 @@ def exiting_like_a_child() -> Iterator[None]:
         raise  # A hook has raised it, and Celery's pool passes it on to the request.
     except BaseException as error:
         if not isinstance(error, SystemExit):
-            traceback.print_exc()  # Celery's tracer only lets through the likes of `MemoryError`.
+            print_traceback(error)  # Celery's tracer only lets through the likes of `MemoryError`.
         flush_output()
         code = getattr(error, "code", None)
         os._exit(code if isinstance(code, int) else 1)

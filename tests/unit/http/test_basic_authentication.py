@@ -31,6 +31,13 @@ def test_a_secret_is_accepted_whether_or_not_it_is_form_encoded():
                 assert status(path, encode("web@shop"), encode(SECRET)) == 200, (encode, path)
         assert status("token", "web@shop", quote(quote(SECRET))) == 401
 
+        # `requests` sends Latin-1, which makes a difference for a secret with an accent.
+        latin = {"Authorization": "Basic " + b64encode("web@shop:é".encode("latin-1")).decode()}
+        refusal = client.post(
+            "/oauth/token", data={"grant_type": "client_credentials"}, headers=latin
+        )
+        assert "UTF-8" in refusal.json()["error_description"]
+
         # A form has only one reading.
         form = {"grant_type": "client_credentials", "client_id": "web@shop"}
         response = client.post("/oauth/token", data=form | {"client_secret": quote(SECRET)})

@@ -1,5 +1,6 @@
 """A generator that holds a span, a user or log fields, and ends during another request."""
 
+import asyncio
 import logging
 from contextvars import Context
 
@@ -107,3 +108,43 @@ def test_a_generator_that_is_closed_in_turn_restores_the_outer_span():
             assert microos.trace.headers() == before
 
     Context().run(request)
+
+
+async def break_out(block):
+    """Leave an async generator, which asyncio then closes in a task of its own."""
+    closed = asyncio.Event()
+
+    async def stream():
+        try:
+            with block("ann"):
+                yield
+        finally:
+            closed.set()
+
+    async for _ in stream():
+        break
+    await closed.wait()
+
+
+def test_a_break_from_an_async_generator_does_not_merge_later_traces():
+    async def requests():
+        with microos.span("bob"):
+            before = microos.trace.headers()
+            await break_out(microos.span)
+            assert microos.trace.headers() == before
+        assert trace_id() is None
+        await break_out(microos.span)
+        assert trace_id() is None
+
+    Context().run(asyncio.run, requests())
+
+
+def test_a_user_block_ends_after_a_break_from_an_async_generator():
+    block, _ = BLOCKS["user"]
+
+    async def request():
+        with block("bob"):
+            await break_out(block)
+        assert acts_for_itself()
+
+    Context().run(asyncio.run, request())

@@ -11,6 +11,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from microos._base.process import platform
+from microos._base.telemetry.log_record import escape_for_terminal
 from microos._hosting.companions.dedicated import declare_dedicated_worker
 from microos._hosting.deployment_checks import warn_if_release_is_unchanged
 from microos._hosting.servers.reloading import HELD_SIGNALS, Invocation
@@ -50,7 +51,7 @@ class Command(BaseCommand):  # type: ignore[misc]
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_SIGNALS)
                 self._serve()
         except MicroosError as error:
-            raise CommandError(str(error)) from error
+            raise CommandError(escape_for_terminal(str(error))) from error
         if self._request == "reload" or self._invocation.must_repeat:
             self._invocation.repeat(should_stop=lambda: self._request == "stop")
 
