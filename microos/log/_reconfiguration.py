@@ -1,6 +1,6 @@
 """Keeps a library that configures `logging` from ending our logs.
 
-Alembic's `env.py` calls `fileConfig`, which by default disables every existing logger, replaces the
+Alembic calls `fileConfig`, which by default disables every existing logger, replaces the
 root logger's handlers and raises its level. An application that migrates its database at startup
 would never log another line. `logging` has no hook for this, so we wrap the three functions.
 

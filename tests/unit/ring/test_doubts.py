@@ -20,10 +20,10 @@ from microos.ring.mirror import LoadedReplicas
 from microos.ring.promises import SLOT_PROMISES_MAX
 from microos.ring.replica import ABSTAINS, ABSTENTION_HEAD, Replica
 from microos.ring.ring import SLOTS
+from tests.unit.ring.cluster import Cluster
 from tests.unit.ring.harness import NAME, Harness, asks_for_clock
 from tests.unit.ring.log import Log, owner
 from tests.unit.ring.simulation import value
-from tests.unit.ring.test_late_puts import Cluster
 
 FIRST, PUT, UPDATE = 1, 2, 3
 
