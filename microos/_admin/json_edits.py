@@ -110,6 +110,8 @@ def _merge(stored: Any, edited: Any) -> Any:
     """Return the stored representation of `edited`, reusing what it shares with `stored`."""
     if _displayed_json(stored) == json_text(edited):
         return stored
+    if edited == MASK and stored is not None:
+        return stored  # It was masked because a service declares it secret.
     if is_encrypted(stored):
         return _stored_form(edited)  # The write is rejected unless this removes the secret.
     if is_tag(stored):

@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
+from microos._node.internals import features_of
 from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._admin.registry import AdminCaller
+    from microos._node.declared_secrets import SecretMasks
     from microos.event._events import Events
 
 
@@ -27,6 +29,15 @@ def events_for(caller: AdminCaller) -> Events:
     from microos.event._events import reading_as  # The CLI starts without importing trio.
 
     return reading_as(caller.node.events, value_type(caller))
+
+
+async def declared_masks(caller: AdminCaller) -> SecretMasks:
+    """Return what hides the secrets that running services declare from this caller."""
+    from microos._node.declared_secrets import SecretMasks  # The CLI starts without importing trio.
+
+    if caller.is_application:
+        return SecretMasks()
+    return await features_of(caller.node).declared_secrets.collect()
 
 
 async def protect_secrets(

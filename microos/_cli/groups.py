@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from microos._base.addresses.urls import redact_urls
+from microos._base.python.quoting import without_passwords
 from microos._cli.target import click, global_options
 
 SECTIONS = {
@@ -57,7 +57,7 @@ class Command(click.Command):
             extra = super().parse_args(ctx, args)
         except click.UsageError as error:
             message = error.format_message()
-            if (redacted := redact_urls(message)) == message:
+            if (redacted := without_passwords(message)) == message:
                 raise  # Its class may matter.
             raise click.UsageError(redacted, ctx) from None
         if extra and not isinstance(self, click.Group) and not ctx.resilient_parsing:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Any, NoReturn
 
-from microos._base.addresses.urls import redact_urls
+from microos._base.python.quoting import without_passwords
 
 _UNRECOGNIZED = "unrecognized arguments: "
 
@@ -21,4 +21,4 @@ class OptionParser(argparse.ArgumentParser):
             words = message.removeprefix(_UNRECOGNIZED).split()
             shown = [word.partition("=")[0] if word.startswith("--") else "..." for word in words]
             message = _UNRECOGNIZED + " ".join(shown)
-        super().error(redact_urls(message))
+        super().error(without_passwords(message))

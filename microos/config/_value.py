@@ -16,6 +16,7 @@ from microos._base.python.arguments import require_seconds
 from microos._base.security.access import on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
+from microos._base.values.shapes import Shape
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.execution.handle import (
     Executor,
@@ -395,6 +396,10 @@ class DeclaredValues:
         if BUILT_IN not in namespaces:
             self._declared.append(value)
         return value
+
+    def shapes(self) -> list[tuple[str, Shape]]:
+        """Return the path of each handle, with the shape of its type."""
+        return [(each._path, each._codec.shape) for each in tuple(self._declared)]
 
     def invalid_paths(self) -> tuple[str, ...]:
         """Return the paths whose current value this process has read and rejected."""

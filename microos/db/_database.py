@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from microos._base.telemetry.log_record import safe_str
-from microos._base.values.secrets import without_marker
+from microos._base.values.secrets import inherit_marker, without_marker
 from microos._base.values.skeleton import Skeleton, exceeds
 from microos.db import _outbox as outbox
 from microos.db._backend import (
@@ -385,8 +385,13 @@ class Database:
         created = new_version if live is None else live.created
         expires = NEVER if request.ttl is None else int(min(now + request.ttl * 1e6, NEVER))
 
+        # Whoever writes back a record may have read its secrets as ordinary strings.
+        data = request.data
+        if live is not None and (request.mode == "update" or request.version):
+            data = inherit_marker(data.encode(), live.data.encode(), "json").decode()
+
         table = request.schema.name
-        row = StoredRow(request.id, new_version, created, expires, request.data)
+        row = StoredRow(request.id, new_version, created, expires, data)
         return [
             RowWrite(table, row, values, version=stored_version),
             *outbox.writes(table, row, request.events, self._test_run),

@@ -25,7 +25,6 @@ from microos._base.encoding.codec import Decoder, type_name
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds, require_str
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
-from microos._base.values.secrets import inherit_marker
 from microos._base.values.shapes import Shape, members_of
 from microos._kernel.execution.handle import Handle, any_thread, in_caller
 from microos.db._backend import NEVER, FieldKind, StoredRow
@@ -514,8 +513,7 @@ class Table(Handle, Generic[T]):
         encoded = data.encode()
         # The caller may have modified the original by now.
         value = codec.decode_marked(encoded, "json")
-        merged = codec.add_unknown_fields(unknown, value, encoded, "json")
-        return self._within_limit(row.id, inherit_marker(merged, row.data.encode(), "json"))
+        return self._within_limit(row.id, codec.add_unknown_fields(unknown, value, encoded, "json"))
 
     def _within_limit(self, id: str, data: bytes) -> str:
         if len(data) > limits.DB_DATA_MAX:

@@ -15,7 +15,6 @@ from msgspec import Meta
 from msgspec.structs import asdict, force_setattr, replace
 
 from microos._base import limits
-from microos._base.addresses.urls import redact_urls
 from microos._base.failures.excerpts import quoted, shortened
 from microos._base.python.fields import (
     LOCATION,
@@ -560,8 +559,9 @@ def _convert_all(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
 
 
 def _settings_error(errors: list[str]) -> SettingsError:
-    # An error quotes a value that isn't meant to be secret, but a URL may be in the wrong setting.
-    return SettingsError([shortened(redact_urls(error)) for error in errors])
+    from microos._base.python.quoting import without_passwords  # Keeps `import microos` small.
+
+    return SettingsError([shortened(without_passwords(error)) for error in errors])
 
 
 # Validation.

@@ -35,7 +35,7 @@ from microos._base.telemetry.span_recorder import (
     RecordedSpan,
     SpanRecorder,
 )
-from microos.trace._tree import find_cause, span_tree
+from microos.trace._tree import PATH_FIELDS, find_cause, span_tree
 
 PREFIX_MIN = 4
 """Shorter search terms don't match trace IDs, because they would match too many by chance."""
@@ -166,7 +166,7 @@ def _without_details(span: Span, *, is_top: bool) -> Span:
     return replace(
         span,
         error=span.error if is_top else span.error[:ERROR_LENGTH],
-        fields={key: span.fields[key] for key in (EVENT_ID, "path") if key in span.fields},
+        fields={key: span.fields[key] for key in (EVENT_ID, *PATH_FIELDS) if key in span.fields},
         events=[],
         traceback=_innermost_frame(span.traceback),
     )

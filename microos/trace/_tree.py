@@ -7,9 +7,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from microos._base.addresses.urls import HIDDEN_SEGMENT
 from microos._base.telemetry.span import Span, SpanStatus
 from microos._base.telemetry.span_recorder import SERVER
+
+PATH_FIELDS = ("path", "path_digest")
+"""The fields that identify what an HTTP request was for."""
 
 
 class SpanRow(msgspec.Struct, frozen=True):
@@ -125,10 +127,7 @@ def _superseded(parent: Span, newest_first: Sequence[Span]) -> set[str]:
         if child.kind == "attempt" and child.error and has_response:
             superseded.add(child.id)
         elif child.kind == SERVER:  # HTTP clients retry without recording a span for each attempt.
-            path = str(child.fields.get("path"))
-            if HIDDEN_SEGMENT in path:
-                continue  # The later request may have been for something else.
-            request = child.name, path
+            request = child.name, *(str(child.fields.get(key)) for key in PATH_FIELDS)
             if not child.error:
                 served.add(request)
             elif request in served:

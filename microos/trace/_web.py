@@ -14,17 +14,18 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMappi
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
+from hashlib import blake2s
 from http import HTTPMethod, HTTPStatus
 from typing import Any
 
 import msgspec
 
 from microos._base import limits
-from microos._base.addresses.urls import redact_path
+from microos._base.addresses.urls import HIDDEN_SEGMENT, redact_path
 from microos._base.security.web_request import WebRequest, current_request, serving_request
 from microos._base.telemetry.durations import SERVER_ERROR
 from microos._base.telemetry.log_record import safe_str
-from microos._base.telemetry.span_recorder import SERVER, _current, current_recorder
+from microos._base.telemetry.span_recorder import NO_PARENT, SERVER, _current, current_recorder
 from microos._base.telemetry.trace_context import (
     TRACE_HEADERS,
     RemoteParent,
@@ -95,6 +96,15 @@ def hide_from_server(
     return partial(hidden, receive), send_hidden
 
 
+def _path_digest(path: str, key: bytes) -> str:
+    """Return what tells a caller's retry from its request for another hidden ID.
+
+    Without a key, anyone could try all short tokens against the digest, so we keep only one byte.
+    """
+    data = path.encode(errors="backslashreplace")
+    return blake2s(data, key=key, digest_size=6 if key else 1).hexdigest()
+
+
 class TracedRequest(msgspec.Struct, eq=False):
     """Records a request's span between `start` and `end`, and counts its response.
 
@@ -136,6 +146,8 @@ class TracedRequest(msgspec.Struct, eq=False):
 
         path = route if route == self._path else redact_path(self._path, route)
         span.fields["path"] = path
+        if HIDDEN_SEGMENT in path and span.trace.parent != NO_PARENT:
+            span.fields["path_digest"] = _path_digest(self._path, span.trace.recorder.path_key)
         if route is None:
             span.name = safe_str(f"{method} {path}")[: limits.SPAN_NAME_LENGTH]
         else:

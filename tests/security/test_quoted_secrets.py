@@ -27,6 +27,9 @@ SECRET = "tulip-7"
         f"config set db.password my {SECRET} --text",
         f"token issue ann {SECRET}",
         f"status --node redis://:{SECRET}@cache",
+        f"status --node {SECRET}",
+        f"status --timeout {SECRET}",
+        f"config set a 1 --if-version={SECRET}",
         f"status --timeout redis://:{SECRET}@cache",
     ],
 )
@@ -51,6 +54,18 @@ def test_a_misspelled_option_is_named_without_its_value(
     assert SECRET not in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("option", ["--preset", "--workers", "--front-end", "--http"])
+def test_an_invalid_option_is_named_without_its_value(
+    option: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        run.parser().parse_args(["shop:app", option, f"{SECRET}:x"])
+
+    error = capsys.readouterr().err.splitlines()[-1]
+    assert option in error
+    assert SECRET not in error
+
+
 @pytest.mark.parametrize(
     "attempt",
     [
@@ -58,6 +73,12 @@ def test_a_misspelled_option_is_named_without_its_value(
         lambda: microos.Settings.load(bind=f"postgresql://ann:a/{SECRET}@db/shop"),
         lambda: microos.Settings.local(auth=SECRET),
         lambda: microos.Settings(rpc={"timeout": f"http://x.io?token={SECRET}"}),
+        lambda: microos.Settings.load(raft={"voters": f"it's {SECRET}"}),
+        lambda: microos.Settings.load(raft={"voters": ["a;b", SECRET.encode()]}),
+        lambda: microos.Settings.load(raft={"voters": SECRET * 1000}),
+        lambda: microos.Settings.load(preset=SECRET),
+        lambda: microos.Settings.load(seeds=[SECRET]),
+        lambda: microos.Settings.load(bind=f"{SECRET}:7946"),
         lambda: parse_url(f"https://ann:{SECRET}/a@us.example"),
         lambda: parse_url(f"ftp://us.example/?key={SECRET}"),
         lambda: parse_address(f"cassandra://ann:[{SECRET}]@db/shop", 9042, "cassandra+tls"),

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 import microos.config
+from microos._admin.masking import declared_masks
 from microos._admin.output import (
     Output,
     StderrNotice,
@@ -144,6 +145,7 @@ async def get(
     latest: bool = False,
     sealed: Annotated[bool, HIDDEN] = False,
     timeout: float,
+    caller: AdminCaller,
 ) -> ConfigState:
     """Print a config value as JSON.
 
@@ -165,7 +167,8 @@ async def get(
         )
     else:
         item = node.config.read(path, namespace=namespace, secrets=secrets)
-    return project(ConfigState, item, path=path)
+    value = item.value if sealed else (await declared_masks(caller)).config(path, item.value)
+    return project(ConfigState, item, path=path, value=value)
 
 
 @operation(
@@ -181,6 +184,7 @@ async def watch(
     *,
     namespace: Namespace = DEFAULT,
     count: Annotated[int, Meta(ge=1), CliSyntax(metavar="NUMBER")] | None = None,
+    caller: AdminCaller,
 ) -> AsyncIterator[ConfigState]:
     """Print a config value each time it changes.
 
@@ -197,7 +201,8 @@ async def watch(
     remaining = count or inf
     async with node.config.watch(path, namespace=namespace, secrets="masked") as items:
         async for item in items:
-            yield project(ConfigState, item, path=path)
+            masks = await declared_masks(caller)
+            yield project(ConfigState, item, path=path, value=masks.config(path, item.value))
             remaining -= 1
             if not remaining:
                 return
@@ -469,6 +474,7 @@ async def diff(
     second: HistoryVersion | None = None,
     *,
     namespace: Namespace = DEFAULT,
+    caller: AdminCaller,
 ) -> list[str]:
     """Compare two versions of a config value.
 
@@ -493,9 +499,10 @@ async def diff(
                 "`microos config history` lists the available versions"
             )
 
+    masks = await declared_masks(caller)
     differences = unified_diff(
-        _json_lines(values[first]),
-        _json_lines(values[second]),
+        _json_lines(masks.config(path, values[first])),
+        _json_lines(masks.config(path, values[second])),
         fromfile=f"{path} version {first}",
         tofile=f"{path} version {second}",
         lineterm="",
@@ -567,6 +574,7 @@ async def sources(
     path: Annotated[Name, CliSyntax(complete="documents")] = "",
     *,
     namespace: Namespace = DEFAULT,
+    caller: AdminCaller,
 ) -> list[microos.config.ConfigSource]:
     """List the sources of the node's configuration.
 
@@ -576,4 +584,8 @@ async def sources(
     Args:
         namespace: Show this namespace on top of the default one, as its processes see it.
     """
-    return list(node.config.sources(path, namespace=namespace))
+    found = node.config.sources(path, namespace=namespace)
+    if not path:
+        return list(found)
+    masks = await declared_masks(caller)
+    return [msgspec.structs.replace(each, value=masks.config(path, each.value)) for each in found]

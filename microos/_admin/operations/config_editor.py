@@ -8,10 +8,11 @@ from msgspec import UNSET, Struct, UnsetType
 
 import microos.config
 from microos._admin.cluster_view import milliseconds
+from microos._admin.masking import declared_masks
 from microos._admin.operations.config import Namespace, Path, admin_if_built_in
 from microos._admin.output import project
 from microos._admin.parameters import Json, Version
-from microos._admin.registry import http_operation
+from microos._admin.registry import AdminCaller, http_operation
 from microos._node.internals import features_of
 from microos.config._paths import DEFAULT, reject_namespace_prefix
 from microos.errors import RejectedError
@@ -86,17 +87,26 @@ async def list_documents(node: Node, *, namespace: Namespace = DEFAULT) -> list[
     local=True,
 )
 async def read_document(
-    node: Node, path: Path, *, namespace: Namespace = DEFAULT
+    node: Node, path: Path, *, namespace: Namespace = DEFAULT, caller: AdminCaller
 ) -> DocumentHistory | None:
     """Return the document that contains a path, with its retained versions. Secrets are masked."""
     name = path.partition(".")[0]
     if name not in node.config.paths(namespace=namespace):
         reject_namespace_prefix(path)
         return None
+    masks = await declared_masks(caller)
     edits = features_of(node).config_edits
-    effective = edits.effective(name, namespace)
+    effective = masks.config(name, edits.effective(name, namespace))
     versions = node.config.history(name, namespace=namespace)
-    history = [project(DocumentRevision, each, time=milliseconds(each.time)) for each in versions]
+    history = [
+        project(
+            DocumentRevision,
+            each,
+            time=milliseconds(each.time),
+            value=masks.config(name, each.value),
+        )
+        for each in versions
+    ]
     value = history[0].value if history else None
     is_same = effective == value or repr(effective) == repr(value)  # NaN != NaN.
     merged = UNSET if is_same else effective

@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 
 import microos.event
 from microos._admin.cluster_view import milliseconds
-from microos._admin.masking import events_for, value_type
+from microos._admin.masking import declared_masks, events_for, value_type
 from microos._admin.output import Output, json_text, local_time, project, table
 from microos._admin.parameters import (
     HIDDEN,
@@ -28,6 +28,7 @@ from microos._base.telemetry.log_record import format_value
 from microos.errors import RejectedError, UnavailableError, UncertainError
 
 if TYPE_CHECKING:
+    from microos._node.declared_secrets import SecretMasks
     from microos._node.node import Node
     from microos.event._record import FailedEvent
 
@@ -162,9 +163,10 @@ async def subscribe(
         microos subscribe order.placed
         microos subscribe 'order.*' 'payment.**' --json
     """
+    masks = await declared_masks(caller)
     async with node.subscribe(*patterns, type=value_type(caller), group=group) as messages:
         async for message in messages:
-            yield MessageReceived(message.topic, message.value)
+            yield MessageReceived(message.topic, masks.event(message.topic, message.value))
 
 
 @operation("event.publish", scope="microos:event:write", show="{id}")
@@ -186,6 +188,10 @@ async def publish(
     return EventPublished(
         await node.events.topic(topic).publish(value, key=key, id=id, timeout=timeout)
     )
+
+
+def _masked(event: microos.event.Event[Any], masks: SecretMasks) -> microos.event.Event[Any]:
+    return msgspec.structs.replace(event, value=masks.event(event.topic, event.value))
 
 
 def _make_encodable(
@@ -237,12 +243,13 @@ async def tail(
         microos event tail 'order.*'
         microos event tail --since 10m --json
     """
+    masks = await declared_masks(caller)
     handle = node.events.topic(topic, value_type(caller))
     async with handle.subscribe(since=since, after=after) as events:
         await caller.confirm_start()
         async for event in events:
             if key in ("", event.key):
-                yield _make_encodable(event, caller)
+                yield _make_encodable(_masked(event, masks), caller)
 
 
 @operation(
@@ -292,8 +299,9 @@ async def search(
         limit=limit,
         reverse=reverse,
     )
+    masks = await declared_masks(caller)
     for event in events:
-        yield _make_encodable(event, caller)
+        yield _make_encodable(_masked(event, masks), caller)
 
 
 @operation(
@@ -350,9 +358,10 @@ class ListedFailure(Struct):
     """The payload as JSON text, so that clients don't round large integers."""
 
 
-def _listed(failure: FailedEvent) -> ListedFailure:
+def _listed(failure: FailedEvent, masks: SecretMasks) -> ListedFailure:
     fields = msgspec.structs.asdict(failure)
-    return ListedFailure(value_json=json_text(fields.pop("value")), **fields)
+    value = masks.event(failure.topic, fields.pop("value"))
+    return ListedFailure(value_json=json_text(value), **fields)
 
 
 @operation(
@@ -376,7 +385,8 @@ async def failing(
     Example:
         microos event failing mailer
     """
-    return [_listed(each) for each in await events_for(caller).failing(group, limit=limit)]
+    masks = await declared_masks(caller)
+    return [_listed(each, masks) for each in await events_for(caller).failing(group, limit=limit)]
 
 
 @operation(
@@ -399,7 +409,10 @@ async def dead_letters(
     Example:
         microos event dead-letters mailer
     """
-    return [_listed(each) for each in await events_for(caller).dead_letters(group, limit=limit)]
+    masks = await declared_masks(caller)
+    return [
+        _listed(each, masks) for each in await events_for(caller).dead_letters(group, limit=limit)
+    ]
 
 
 def _show_resolved(outcome: str) -> Callable[[Any, Arguments], Output]:

@@ -238,6 +238,10 @@ class Keyring:
         """Map each key ID to its certificate authority seed, primary key first."""
         return {id: self._derive(key, b"microos ca 1") for id, key in self._keys.items()}
 
+    def path_key(self) -> bytes:
+        """Return the key for the digests of request paths in spans."""
+        return self._derive(self.first, b"microos path 1")
+
     def _derive(self, key: bytes, info: bytes) -> bytes:
         """Threads: any."""
         hkdf = self._new_hkdf(self._new_hash(), length=limits.KEY_SIZE, salt=self._salt, info=info)

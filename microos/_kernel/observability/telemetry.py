@@ -40,6 +40,8 @@ class NodeTelemetry:
             rate=trace.rate,
             ttl=trace.ttl,
         )
+        if local.keyring is not None:
+            self.recorder.path_key = local.keyring.path_key()
         self.recorder.requests = SpanDurations(
             self.metrics,
             "microos_http_duration_seconds",

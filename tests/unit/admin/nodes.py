@@ -38,6 +38,7 @@ from microos._kernel.net.network import Network, StreamListener
 from microos._kernel.net.system import LocalListener, SystemNetwork
 from microos._kernel.net.tls import TlsContext
 from microos._kernel.observability.statistics import NodeStatistics, QueueStatistics
+from microos._node.declared_secrets import SecretMasks
 from microos.config._config import ConfigItem
 from microos.config._layers import ConfigSource
 from microos.config._secrets import SecretsMode
@@ -398,9 +399,13 @@ class FakeNode:
             kernel=self._kernel,
             calls=SimpleNamespace(start_json=self._start_json),
             config_edits=self.config,
+            declared_secrets=SimpleNamespace(collect=self._collect_secrets),
             health_reports=self.monitor,
             lease_ages=self.sync,
         )
+
+    async def _collect_secrets(self) -> SecretMasks:
+        return SecretMasks()
 
     async def leave(self) -> None:
         await trio.sleep(0.1)

@@ -135,6 +135,47 @@ def test_events_and_dead_letters_are_masked_but_handlers_get_the_secret() -> Non
     run_cluster(scenario, 1, services=lambda index: [mailer])
 
 
+def test_a_consumer_on_another_node_declares_the_secrets_of_plain_events() -> None:
+    mailer = microos.Service("mailer")
+
+    @mailer.on("login.*", group="mailer", durable=True, attempts=1)
+    async def reject(logins: list[Login]) -> None:
+        raise ValueError("no mail today")
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        for topic in ("login.web", "other"):
+            await cluster[0].events.topic(topic).publish([REAL])
+        await cluster.sleep(5.0)
+
+        for topic, expected in (("login.web", SHOWN), ("login.web.dlq", SHOWN), ("other", REAL)):
+            (shown,) = await cluster.ask(0, "event.search", topic=topic)
+            assert shown["value"] == [expected]
+        (letter,) = await cluster.ask(0, "event.dead_letters", group="mailer")
+        assert json.loads(letter["value_json"]) == [SHOWN]
+
+    run_cluster(scenario, 2, services=lambda index: [mailer] * index)
+
+
+def test_a_typed_read_on_another_node_declares_the_secrets_of_config() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster[0].config.set("db", {"login": {**REAL, "password": "old-tulip"}})
+        await cluster[0].config.set("db", {"login": REAL, "all": [REAL], "key": TEXT, "port": 1})
+        for path, hint in (("db.login", Login), ("db.all", list[Login]), ("db.key", SecretStr)):
+            cluster[1].config.value(path, hint)
+
+        mask = "(secret)"
+        shown = {"login": {**REAL, "password": mask}, "all": mask, "key": mask, "port": 1}
+        assert (await cluster.ask(0, "config.get", path="db"))["value"] == shown
+        assert (await cluster.ask(0, "config.get", path="db.login.password"))["value"] == mask
+        assert "tulip" not in str(await cluster.ask(0, "config.diff", path="db", first=1))
+        assert "tulip" not in str(await cluster.ask(0, "config.sources", path="db.login"))
+        assert cluster[0].config.get("db.login") == REAL
+
+    run_cluster(scenario, 2)
+
+
 @pytest.mark.parametrize("durable", [False, True])
 def test_a_bucket_is_masked_even_after_an_update_without_the_type(durable: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -202,6 +243,8 @@ def test_the_console_gets_masks_and_an_application_gets_secrets(node: Any) -> No
     logins.create("ann", LOGIN)
     logins.update("ann", LOGIN)
     node.db.table("logins", User, database="shop").update("ann", User(name="ann"))
+    untyped = node.db.table("logins", database="shop")
+    untyped.put("ann", REAL, if_version=untyped.update("ann", untyped.read("ann").value))
     secret = node.auth.accounts.create("ann", scopes=["microos:admin"])
     token = node.auth.issue("ann", secret).access_token
 
@@ -224,3 +267,60 @@ def test_a_cached_result_with_a_secret_is_masked(node: Any) -> None:
     assert [credentials(), credentials()] == [LOGIN, LOGIN]
     (name,) = [each for each in node.kv.buckets() if "credentials" in each]
     assert MASK in [value for _, value in node.kv.bucket(name, Masked).scan(b"")]
+
+
+@pytest.mark.proc
+@pytest.mark.slow
+def test_editing_config_keeps_a_declared_secret(node: Any) -> None:
+    login = node.config.value("login", Login)
+    login.set(LOGIN)
+    secret = node.auth.accounts.create("bob", scopes=["microos:admin"])
+    headers = {"authorization": f"Bearer {node.auth.issue('bob', secret).access_token}"}
+    client = TestClient(create_app(node), "http://127.0.0.1/api/v1", headers=headers)
+
+    shown = get(node, "/config/login")
+    edited = json.loads(shown)["data"]["value"] | {"name": "bob"}
+    client.put("/config/login", json={"value": edited}).raise_for_status()
+
+    assert TEXT not in shown
+    assert login.current == Login(name="bob", password=SecretStr(TEXT))
+
+
+@pytest.mark.proc
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["", "redis_url", "postgresql"])
+def test_every_read_of_a_bucket_understands_the_marker(
+    engine: str, request: pytest.FixtureRequest
+) -> None:
+    url = request.getfixturevalue(engine) if engine else ""
+    with blocking.open(settings=microos.Settings.local(kv={"backend": url})) as node:
+        node.wait_ready()
+        logins = node.kv.bucket("marked", Login, near_cache=True, evict=True)
+        logins.put_many({"ann": LOGIN})
+        logins.expire("ann", 60.0)
+
+        assert logins.update("ann", lambda login: login, initial=LOGIN) == LOGIN
+        assert [logins.get("ann", consistency="one") for _ in range(3)] == [LOGIN] * 3
+        assert logins.get_many(["ann"]) == dict(logins.scan()) == {"ann": LOGIN}
+        with logins.watch("ann") as items:
+            assert next(items).value == LOGIN
+        assert node.kv.bucket("marked", Masked, evict=True).get("ann") == SHOWN
+
+
+@pytest.mark.proc
+@pytest.mark.slow
+def test_postgresql_searches_marked_records_and_relays_their_events(
+    node: Any, postgresql: str
+) -> None:
+    node.db.serve("marked", postgresql)
+    logins = node.db.table("marked_logins", Login, database="marked")
+    untyped = node.db.table("marked_logins", database="marked")
+
+    with node.events.topic("marked", Masked).subscribe() as events:
+        logins.put("ann", LOGIN, publish={"marked": LOGIN})
+        assert next(events).value == SHOWN
+    untyped.update("ann", {**REAL, "name": "bob"})
+
+    (found,) = logins.search(name="bob", order_by="name")
+    assert found.value.password == LOGIN.password
+    assert TEXT not in get(node, "/databases/marked/marked_logins/ann")

@@ -35,7 +35,7 @@ from microos._cli.target import CommandTarget
         (["kv", "put", "b", "k", "1", "--if-absent", "--if-version", "3"], "mutually exclusive"),
         (["kv", "delete", "b", "k", "--if-version", "3", "--one"], "remove --one"),
         (["config", "get", "a..b"], "'PATH': expected dot-separated names, got 'a..b'"),
-        (["call", "orders"], "'SERVICE.FUNCTION': expected SERVICE.FUNCTION, got 'orders'"),
+        (["call", "shop"], "'SERVICE.FUNCTION': expected SERVICE.FUNCTION, got 'shop'"),
         (["services", ""], "the value must not be empty"),
         (["ring", "force-remove", "n3"], "will be permanently lost; pass --yes to confirm"),
     ],

@@ -101,7 +101,9 @@ def hangs() -> None:
 
 
 async def cause_failures() -> None:
-    settings = microos.Settings.local(task={"processes": 1}, rpc={"timeout": PATIENCE})
+    settings = microos.Settings.local(
+        task={"processes": 1}, rpc={"timeout": PATIENCE}, kv={"require_data_dir": False}
+    )
     async with microos.aio.open(service, settings=settings) as node:
         await node.wait_ready()
         await node.events.topic("orders", str).publish("o-1")

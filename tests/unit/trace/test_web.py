@@ -84,20 +84,26 @@ def test_a_trace_keeps_no_token_from_a_path(recorder: SpanRecorder, token: str) 
     ]
 
 
-def test_a_request_for_another_hidden_id_is_no_retry(recorder: SpanRecorder) -> None:
+@pytest.mark.parametrize("key", [b"", bytes(32)])
+@pytest.mark.parametrize(("second", "status"), [("o-1", "retried"), ("o-2", "failed")])
+def test_only_a_request_for_the_same_hidden_id_is_a_retry(
+    recorder: SpanRecorder, key: bytes, second: str, status: str
+) -> None:
+    recorder.path_key = key
+    failures = [HTTPException(500)]
     app = FastAPI()
     app.add_middleware(AsgiTracingMiddleware)
 
     @app.get("/orders/{id}")
     async def order(id: str) -> None:
-        if id == "o-1":
-            raise HTTPException(500)
+        if failures:
+            raise failures.pop()
 
     with trace.span("checkout", parent=PARENT):
-        for id in ("o-1", "o-2"):
+        for id in ("o-1", second):
             TestClient(app).get(f"/orders/{id}", headers=trace.headers())
 
-    assert [row.status for row in span_tree(recorder.read(["12" * 16]))] == ["ok", "failed", "ok"]
+    assert [row.status for row in span_tree(recorder.read(["12" * 16]))] == ["ok", status, "ok"]
 
 
 def test_internal_requests_are_not_listed(recorder: SpanRecorder) -> None:
