@@ -24,6 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from microos._base.encoding.text import check_location
 from microos._base.process.test_runs import current_test_run
 from microos._base.types import is_loopback_host, parse_address
 from microos._hosting.isolation import without_application
@@ -160,6 +161,10 @@ def _named_nodes(settings: Settings) -> tuple[str, ...]:
     """Return the entries of `node`, with absolute paths that survive a change of directory."""
     nodes = []
     for entry in filter(None, map(str.strip, settings.node.split(","))):
+        try:
+            check_location(entry, "an entry")  # The settings only see the ends of the whole list.
+        except ValueError as error:
+            raise SettingsError([f"MICROOS_NODE: {error}"]) from None
         if "/" in entry or os.path.isdir(entry) or Path(entry) == settings.data_dir:
             nodes.append(str(Path(entry).absolute()))
             continue

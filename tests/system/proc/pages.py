@@ -188,7 +188,7 @@ def main() -> None:
         os.dup2(log.fileno(), 2)
     # Most pages use a single node, so there is nothing to batch.
     PRESETS["local"]["ring"]["batch_window"] = 0.01
-    environment = {**os.environ, **SETTINGS}
+    environment = {**os.environ, **SETTINGS, "PASSWORD": PASSWORD.strip()}
     port = str(free_port())
     for name in sys.argv[1:]:
         print(name, flush=True)

@@ -337,7 +337,7 @@ from shop.stock import service as stock
 ELSEWHERE = re.compile(
     r"top +#|--follow|event tail"  # These run until interrupted.
     r"|^api|API|AUTH|ID|VERSION|[0-9a-f]{32}|secret-file|ring force-remove|--db |microos run "
-    r"|^MICROOS"
+    r"|^MICROOS|db adopt"
     r"|event \S+ mailer|microos forget"  # `test_remedies.py`
 )
 """Commands that other tests cover with their own arguments."""

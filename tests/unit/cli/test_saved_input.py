@@ -72,7 +72,7 @@ def sent(*arguments: str, input: bytes = b"") -> dict[str, Any]:
     return calls[0]
 
 
-def refusal(*arguments: str, input: bytes = b"", **variables: Any) -> str:
+def usage_error(*arguments: str, input: bytes = b"", **variables: Any) -> str:
     ended = terminal.microos(*arguments, input=input, **variables)
     assert ended.returncode == 2
     return " ".join(ended.stderr.split())
@@ -146,9 +146,9 @@ def test_another_encoding_is_refused_with_its_line(encoding: str, line: int) -> 
     with pytest.raises(SettingsError, match=f"pyproject.toml: it {cause}"):
         dev.read_project()
     errors = [
-        refusal(*words, file) for words in (*FILE_OPTIONS, (*PEERING, "--ca-file"), ["schema"])
+        usage_error(*words, file) for words in (*FILE_OPTIONS, (*PEERING, "--ca-file"), ["schema"])
     ]
-    errors += [refusal(*words, input=data) for words in (SET_SECRET, CREATE_USER)]
+    errors += [usage_error(*words, input=data) for words in (SET_SECRET, CREATE_USER)]
     assert [error for error in errors if cause not in error or "tulip" in error] == []
 
 
@@ -162,7 +162,7 @@ def test_a_huge_file_is_refused_unread() -> None:
     with pytest.raises(SettingsError, match="is larger than"):
         dev.read_project()
     for words in (*FILE_OPTIONS, (*PEERING, "--ca-file"), ["schema"]):
-        assert "is larger than" in refusal(*words, file)
+        assert "is larger than" in usage_error(*words, file)
 
 
 # Pipes.
@@ -184,14 +184,14 @@ def test_a_new_secret_in_unmarked_utf_16_is_refused(encoding: str, ending: str) 
     data = f"tulip granite{ending}".encode(encoding)  # This happens to be valid UTF-8 too.
 
     for words in (SET_SECRET, CREATE_USER, ("account", "update", "ann", "--secret")):
-        assert "UTF-16" in refusal(*words, input=data)
+        assert "UTF-16" in usage_error(*words, input=data)
     for words in (*FILE_OPTIONS, (*PEERING, "--ca-file")):
-        assert "UTF-16" in refusal(*words, save("key", data))
+        assert "UTF-16" in usage_error(*words, save("key", data))
 
 
 def test_no_line_of_a_piped_secret_is_dropped() -> None:
     assert sent(*SET_SECRET, input=b"one\r\ntwo\n\n")["value"] == "one\r\ntwo\n"
-    assert "several lines" in refusal(*CREATE_USER, input=b"one\ntwo\n")
+    assert "several lines" in usage_error(*CREATE_USER, input=b"one\ntwo\n")
 
 
 @pytest.mark.parametrize("way", PADDED_WAYS)
@@ -206,10 +206,10 @@ def test_an_empty_secret_is_refused(way: str) -> None:
     data = WAYS[way]("\n")
 
     for words in (SET_SECRET, CREATE_USER, ("token", "issue", "ann")):
-        assert "is empty" in refusal(*words, input=data)
+        assert "is empty" in usage_error(*words, input=data)
     for words in FILE_OPTIONS:
-        assert "is empty" in refusal(*words, save("key", data))
-    assert "is empty" in refusal("members", MICROOS_SECRET=data.decode())
+        assert "is empty" in usage_error(*words, save("key", data))
+    assert "is empty" in usage_error("members", MICROOS_SECRET=data.decode())
     with pytest.raises(SettingsError, match="secret: the value is empty"):
         Settings.load(environment={"MICROOS_SECRET": data.decode()})
     with pytest.raises(SettingsError, match=r"auth\.client_secret: .* is empty"):
@@ -341,7 +341,7 @@ def test_an_argument_with_stray_characters_is_refused(
     path = template.format("./shop")
 
     for words in (*FILE_OPTIONS, ("members", "--node"), ["backup"], ("schema", "a", "--output")):
-        assert cause in refusal(*words, path)
+        assert cause in usage_error(*words, path)
     for option in ("--data-dir", "--log-file", "--settings", "--join"):
         with pytest.raises(SystemExit):
             daemon.main([option, path, "--print-settings"])
@@ -353,6 +353,14 @@ def test_an_argument_with_stray_characters_is_refused(
     with pytest.raises(ValueError, match=cause):
         open_backend(template.format("sqlite:///shop.db"), 1)
     assert os.listdir() == []
+
+
+@pytest.mark.parametrize(("template", "cause"), STRAY.items())
+def test_each_of_several_nodes_is_checked(template: str, cause: str) -> None:
+    nodes = f"./first,{template.format('./second')},./third"
+
+    with pytest.raises(SettingsError, match=cause):
+        microos.blocking.open(settings=Settings(node=nodes)).__enter__()
 
 
 def test_a_seed_with_a_password_is_refused_without_showing_it() -> None:
