@@ -18,6 +18,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from types import NoneType, UnionType
@@ -29,7 +30,7 @@ from microos._admin.operations import operations
 from microos._admin.parameters import CliSyntax, parse_label
 from microos._admin.registry import GROUPS, REQUIRED, AdminOperation, OperationParameter
 from microos._base import limits
-from microos._base.encoding.json_text import decode_json
+from microos._base.encoding.json_text import decode_json, describe_repeated_key
 from microos._base.encoding.text import decode_text, without_line_ending
 from microos._base.failures.excerpts import quoted
 from microos._base.ordered_set import OrderedSet
@@ -290,6 +291,10 @@ class _CommandParameter:
             ]
         if self.is_json:
             return parse_json(self.metavar, parsed, text=as_text)
+        if self._is_mapping:
+            for name, count in Counter(name for name, _ in parsed).items():
+                if count > 1:
+                    raise click.UsageError(f"{self.metavar}: {describe_repeated_key(name)}")
         if self._has_json_values and not self.cli.parse:
             return {name: parse_json(name, word, text=as_text) for name, word in parsed}
         return dict(parsed) if self._is_mapping else parsed

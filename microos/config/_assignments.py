@@ -16,8 +16,9 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import encode_in_order
 from microos._base.values.shapes import ANY, Shape, shape_of
-from microos.config._layers import LocalSource, encode_documents, is_map, merge
+from microos.config._layers import LocalSource, encode_documents, is_map
 from microos.config._lookup import find_keys, follow
+from microos.config._merging import merge
 from microos.config._paths import document_name, spellings
 from microos.config._typed import lookup_field, parse_variable
 from microos.config._unsettled import BLANK, BOOLEAN_WORDS, Unsettled
@@ -93,10 +94,10 @@ class Environment(LocalSource):
 
     def document(self, name: str, lower: list[bytes], path: str, shape: Shape) -> bytes | None:
         names = self._names & spellings(name)
-        for other in sorted(names):
+        for other in names:
             # A variable for `shop` is meant for `Shop` only if there is no `shop`.
             if other != name and self._exists(other):
-                names -= {other}
+                names = names - {other}
         if not names:
             return None
         built = self._built.get(name)
@@ -137,19 +138,19 @@ def _patch(below: Any, target: str, text: str, root: list[str], shape: Shape) ->
     for name, key in trail.steps:
         rivals = _keys_spelled(replaced, name)
         if len(rivals) > 1:
-            refusal = (
+            problem = (
                 f"could mean any of the keys {', '.join(map(repr, rivals))}; spell the path "
                 "exactly in the setting config.values"
             )
-            return _nest(keys, dict.fromkeys(rivals, Unsettled(where, refusal=refusal).to_plain()))
+            return _nest(keys, dict.fromkeys(rivals, Unsettled(where, problem=problem).to_plain()))
         keys.append(key)
         replaced = replaced[key]
     if new_segments and replaced not in (None, BLANK) and not is_map(replaced):
-        refusal = (
+        problem = (
             "leads into a list, a secret or another value that isn't a map, and would discard it; "
             "set that value as a whole, in JSON"
         )
-        return _nest(keys, Unsettled(where, refusal=refusal).to_plain())
+        return _nest(keys, Unsettled(where, problem=problem).to_plain())
 
     # New keys are spelled as in the reader's path, and below that as in its type.
     for name in new_segments:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import reduce
 from typing import Any
 
 import msgspec
@@ -20,16 +19,21 @@ from microos._base.security.access import OWNER_NAME, actor
 from microos._base.timing.hlc import HybridClock
 from microos._base.types import Version
 from microos._base.values import UNTYPED, InvalidValueError
-from microos._base.values.shapes import ANY
-from microos._base.values.tags import MARKER
+from microos._base.values.shapes import ANY, Shape
 from microos._kernel.formation.readiness import AWAITING_STATE
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.config._access import document_resource, require_write
-from microos.config._layers import (
-    merge,
+from microos.config._layers import is_map
+from microos.config._lookup import (
+    find_keys,
+    follow,
+    has_value,
+    keys_running_past,
+    may_have_dotted_key,
+    resolve,
 )
-from microos.config._lookup import find_keys, has_value, may_have_dotted_key, resolve
+from microos.config._merging import merge
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
@@ -46,22 +50,27 @@ from microos.config._paths import (
     reject_namespace_prefix,
 )
 from microos.config._secrets import (
+    LocatedSecret,
     SecretsMode,
     contains_mask,
     encrypt_secret,
     is_encrypted,
+    map_secrets,
     may_contain_secrets,
     preserves_secrets,
     reencrypt_secrets,
     secret_reader,
 )
 from microos.config._state_machine import ConfigStateMachine
-from microos.config._typed import settle
+from microos.config._typed import belongs_to, settle
 from microos.config._unsettled import as_written, may_contain_unsettled
 from microos.errors import ConflictError, NoQuorumError, RejectedError
 
 TIMEOUT = 5.0
 """The default number of seconds to wait for a change to be committed."""
+
+_SPECIAL = b"microos."
+"""What the keys of tags, secrets and unsettled values have in common."""
 
 
 class ClusterDocuments:
@@ -144,7 +153,10 @@ class ClusterDocuments:
         plain = self.plain_at(path, namespaces, documents, secrets)
         # Most documents have no tagged values, which a substring search proves cheaply. A secret
         # could hide one.
-        if not any(MARKER in document or may_contain_secrets(document) for document in documents):
+        for document in documents:
+            if _SPECIAL in document:
+                break
+        else:
             return plain
         if any(map(may_contain_unsettled, documents)):
             try:
@@ -159,27 +171,55 @@ class ClusterDocuments:
         return UNTYPED.convert(as_written(plain), "document")
 
     def plain_at(
-        self, path: str, namespaces: Namespaces, documents: list[bytes], secrets: SecretsMode
+        self,
+        path: str,
+        namespaces: Namespaces,
+        documents: list[bytes],
+        secrets: SecretsMode,
+        shape: Shape = ANY,
     ) -> Any:
-        """Like `value_at`, but return the stored representation, with its type tags."""
-        if not documents:
-            return None
+        """Like `value_at`, but return the stored representation, with its type tags.
 
-        layers = []
+        Args:
+            shape: The declared type. It decides whether the key `limits.per_minute` is a part of
+                `limits`, or an entry beside it, as `example.com.au` is beside `example.com`.
+        """
+        keys = path.split(".")
+        # The substring searches are only shortcuts, for the documents that most reads meet.
+        start_of_key = b"" if shape is ANY else keys[-1].encode("utf-8", "surrogatepass") + b"."
         is_ordinary = True
+        value = None
         for document in documents:
-            if may_contain_secrets(document) or may_contain_unsettled(document):
+            layer = msgspec.msgpack.decode(document)
+            if start_of_key and start_of_key in document:
                 is_ordinary = False
-            layers.append(msgspec.msgpack.decode(document))
-        value = reduce(merge, layers)
-        keys = find_keys(path, layers) if may_have_dotted_key(path, documents) else path.split(".")
-        if not is_ordinary:
-            return resolve(value, keys, secret_reader(secrets, self._kernel.keyring, namespaces))
+            if _SPECIAL in document:
+                if may_contain_secrets(document):
+                    layer = map_secrets(layer, keys[:1], LocatedSecret)
+                    is_ordinary = False
+                is_ordinary = is_ordinary and not may_contain_unsettled(document)
+            value = layer if value is None else merge(value, layer, path.partition(".")[2])
 
-        # This is `resolve` without its search for secrets, which visits the whole value.
-        for key in keys[1:]:
-            value = value.get(key) if isinstance(value, dict) else None
-        return value
+        if is_ordinary:
+            # This is `resolve` without its search for secrets, which visits the whole value.
+            found = value
+            for key in keys[1:]:
+                found = found.get(key) if isinstance(found, dict) else None
+            if found is not None or not may_have_dotted_key(path, documents):
+                return found
+
+        keys = find_keys(path, [value])
+        below_name = path.partition(".")[2]
+        read_secret = secret_reader(secrets, self._kernel.keyring, namespaces)
+        found = resolve(value, keys, read_secret)
+        if shape is ANY or not below_name or not (found is None or is_map(found)):
+            return found
+        parts = {
+            key: map_secrets(item, keys, read_secret)
+            for key, item in keys_running_past(value, below_name).items()
+            if belongs_to(shape, key, item)
+        }
+        return merge(parts, found or {}) if parts else found
 
     def _keys_to_write(self, path: str, namespace: str, *above: bytes) -> list[str]:
         """Split a path so that a write reaches the dotted key that a read of it would find."""
@@ -210,9 +250,27 @@ class ClusterDocuments:
         """Store an encoded value, or delete the value if `data` is None. See `Config.set`."""
         self.require_write(namespace, parse_path(path)[0])
         try:
+            # The path may name a dotted key that another node has just added. We would nest new
+            # maps beside it, so we first make sure that this replica isn't behind.
+            if self._leads_through_new_map(path, namespace):
+                if timeout is not None:
+                    require_seconds("timeout", timeout)
+                started = self._clock.now()
+                await self.catch_up(TIMEOUT if timeout is None else timeout)
+                if timeout is not None:
+                    timeout = max(0.0, started + timeout - self._clock.now())
             return await self.commit(path, data, namespace, timeout, if_version, reason, secret)
         finally:
             del data  # A rejection's traceback leads here.
+
+    def _leads_through_new_map(self, path: str, namespace: str) -> bool:
+        """Return whether the last two segments of a path are both new to the stored document."""
+        name, *segments = path.split(".")
+        if len(segments) < 2 or namespace == BUILT_IN:
+            return False
+        item = self.state_machine.get(namespace, name)
+        document = None if item is None else msgspec.msgpack.decode(item.document)
+        return follow(document, segments).length < len(segments) - 1
 
     async def commit(
         self,

@@ -17,6 +17,7 @@ from microos._base.encoding.json_text import decode_json, describe_repeated_key
 from microos._base.encoding.text import decode_text
 from microos._base.python.extras import missing_extra
 from microos.config._layers import encode_documents
+from microos.config._merging import reject_repeated_paths
 
 
 def parse(name: str, suffix: str, data: bytes) -> dict[str, bytes]:
@@ -45,7 +46,9 @@ def parse(name: str, suffix: str, data: bytes) -> dict[str, bytes]:
                 source = _parse_yaml(name, text)
             case _:
                 source = _parse_json(text)
-        return encode_documents(source)
+        documents = encode_documents(source)
+        reject_repeated_paths(source)
+        return documents
     except RecursionError:
         raise ValueError("the data is nested too deeply") from None
 

@@ -25,7 +25,7 @@ from microos._base.values.sizes import is_larger
 from microos._base.values.tags import UNSET, is_tag, mark_as_set
 from microos.config._secrets import is_encrypted
 from microos.config._state_machine import count_values, is_plain
-from microos.config._unsettled import BLANK, is_unsettled
+from microos.config._unsettled import is_unsettled
 
 ConfigLayer = Literal["file", "url", "cluster", "environment", "override"]
 """The kinds of configuration source, from lowest to highest precedence."""
@@ -111,25 +111,14 @@ class LocalSource:
         return ConfigSource(self.layer, self.name, state, len(self.documents), age, self.error)
 
 
-def merge(lower: Any, upper: Any) -> Any:
-    """Return `upper` deep-merged over `lower`, without mutating either."""
-    if not (is_map(lower) and is_map(upper)):
-        return lower if upper == BLANK and is_map(lower) else upper
-    merged = dict(lower)
-    for key, value in upper.items():
-        if key != UNSET:
-            merged[key] = merge(merged.get(key), value)
-            mark_as_set(merged, key)
-    if UNSET in upper:
-        merged[UNSET] = merged.get(UNSET, {}) | upper[UNSET]
-    return merged
-
-
 def is_map(plain: Any) -> bool:
     """Return whether plain data is a real map, rather than a single value stored as one."""
     if not isinstance(plain, dict):
         return False
-    return len(plain) != 1 or not (is_encrypted(plain) or is_tag(plain) or is_unsettled(plain))
+    if len(plain) != 1:
+        return True
+    (key,) = plain  # The key of each such value has a dot, which is quicker to look for.
+    return "." not in str(key) or not (is_encrypted(plain) or is_tag(plain) or is_unsettled(plain))
 
 
 def apply_changes(stored: Any, before: Any, after: Any) -> Any:

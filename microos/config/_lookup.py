@@ -82,6 +82,20 @@ def find_keys(path: str, layers: Sequence[Any]) -> list[str]:
     return [segments[0], *(key for _, key in trail.steps), *segments[1 + trail.length :]]
 
 
+def keys_running_past(value: Any, path: str) -> dict[str, Any]:
+    """Return the values whose keys run past the end of `path`, each by the rest of its key.
+
+    For `limits` and `{"limits.per_minute": 5}`, that is `{"per_minute": 5}`.
+    """
+    found: dict[str, Any] = {}
+    for key, item in value.items() if is_map(value) else ():
+        if key.startswith(path + "."):
+            found[key[len(path) + 1 :]] = item
+        elif path.startswith(key + "."):
+            found |= keys_running_past(item, path[len(key) + 1 :])
+    return found
+
+
 def resolve(document: Any, keys: Sequence[str], read_secret: SecretReader) -> Any:
     """Return the value under the result of `find_keys`, with a function applied to each secret."""
     location = list(keys)
@@ -94,8 +108,8 @@ def resolve(document: Any, keys: Sequence[str], read_secret: SecretReader) -> An
             if value == MASK or is_encrypted(value):
                 return value
             location[depth:] = find_keys(".".join(["", *location[depth:]]), [value])[1:]
-        if (unsettled := unsettled_of(value)) and unsettled.refusal:
-            return value  # The refusal also covers the paths below it.
+        if (unsettled := unsettled_of(value)) and unsettled.problem:
+            return value  # The error also covers the paths below it.
         value = value.get(location[depth]) if isinstance(value, dict) else None
         depth += 1
     return None if value == BLANK else map_secrets(value, location, read_secret)

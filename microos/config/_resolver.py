@@ -195,29 +195,31 @@ class ConfigResolver:
         if DEFAULT not in namespaces:
             return cluster
         lower: list[bytes] = []
-        below = [(each.describe(now), self._add(each, lower, path, ANY)) for each in self._below]
+        below = [(each.describe(now), self._add([each], lower, path, ANY)) for each in self._below]
         lower += self._in_cluster(namespaces, name)
-        above = [(each.describe(now), self._add(each, lower, path, ANY)) for each in self._above]
+        above = [(each.describe(now), self._add([each], lower, path, ANY)) for each in self._above]
         return [*below, *cluster, *above]
 
     def _with_local(self, in_cluster: list[bytes], path: str, shape: Shape) -> list[bytes]:
         """Return the cluster's documents between those of the local layers."""
         documents: list[bytes] = []
-        for source in self._below:
-            self._add(source, documents, path, shape)
+        self._add(self._below, documents, path, shape)
         documents += in_cluster
-        for source in self._above:
-            self._add(source, documents, path, shape)
+        if self._above:
+            self._add(self._above, documents, path, shape)
         return documents
 
-    def _add(self, source: LocalSource, lower: list[bytes], path: str, shape: Shape) -> list[bytes]:
-        """Append a source's document and its scoped ones that apply here, and return them too."""
+    def _add(
+        self, sources: list[LocalSource], lower: list[bytes], path: str, shape: Shape
+    ) -> list[bytes]:
+        """Append each source's document and its scoped ones that apply, and return them too."""
         start = len(lower)
         name = document_name(path)
-        for suffix in self._suffixes:
-            document = source.document(name + suffix, lower, path, shape)
-            if document is not None:
-                lower.append(document)
+        for source in sources:
+            for suffix in self._suffixes:
+                document = source.document(name + suffix, lower, path, shape)
+                if document is not None:
+                    lower.append(document)
         return lower[start:]
 
     def _in_below(self, name: str) -> list[bytes]:

@@ -33,6 +33,14 @@ SecretReader = Callable[[Any, Sequence[str]], Any]
 """A function that is applied to a secret and its location: the document's name and the fields."""
 
 
+class LocatedSecret(dict[str, bytes]):
+    """A secret that knows where it is stored, so that it decrypts after a read has moved it."""
+
+    def __init__(self, secret: dict[str, bytes], location: Sequence[str]) -> None:
+        super().__init__(secret)
+        self.location = location
+
+
 def is_encrypted(value: Any) -> bool:
     return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(FIELD), bytes)
 
@@ -74,7 +82,7 @@ def secret_reader(
     if secrets == "masked":
         return lambda secret, location: MASK
     if secrets == "encrypted":
-        return lambda secret, location: secret
+        return lambda secret, location: dict(secret)
     return partial(_decrypt_secret, keyring, namespaces)
 
 
@@ -82,6 +90,8 @@ def _decrypt_secret(
     keyring: Keyring | None, namespaces: Sequence[str], secret: Any, location: Sequence[str]
 ) -> Any:
     """Return a secret's decoded plaintext, or raise a `RejectedError` that names the remedy."""
+    if isinstance(secret, LocatedSecret):
+        location = secret.location
     path = ".".join(location)
     if keyring is None:
         raise RejectedError(

@@ -13,18 +13,22 @@ from datetime import timedelta
 from enum import Enum
 from itertools import repeat
 from types import NoneType
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar, get_args, get_origin
 
 import msgspec
 
 from microos._base.encoding.codec import DECODE_ERRORS
-from microos._base.encoding.json_text import decode_json
+from microos._base.encoding.json_text import RepeatedKeyError, decode_json
 from microos._base.timing.duration import duration_seconds
 from microos._base.values import Codec, InvalidValueError
 from microos._base.values.shapes import ANY, Shape, members_of, union_of
+from microos.config._layers import is_map
+from microos.config._merging import merge
 from microos.config._paths import spellings
 from microos.config._unsettled import (
+    BLANK,
     BOOLEAN_WORDS,
+    FIELD,
     Reading,
     Unsettled,
     as_written,
@@ -81,14 +85,61 @@ def _settle(plain: Any, shape: Shape) -> Any:
         return list(map(_settle, plain, _item_shapes(shape, len(plain))))
     if not isinstance(plain, dict):
         return plain
-    if is_unsettled(plain):
+    if FIELD in plain and is_unsettled(plain):
         return _choose_meaning(unsettled_of(plain), shape)
+    if shape.kind == "union":
+        shape = _narrow_by_tag(plain, shape)
+    if "." in "".join(plain):
+        plain = _nest_fields(plain, shape)
     settled = {}
     for key, item in plain.items():
         _, field_shape = lookup_field(shape, key)
         # A field that the type ignores can't be misread.
         settled[key] = as_written(item) if field_shape is None else _settle(item, field_shape)
     return settled
+
+
+def _narrow_by_tag(fields: dict[str, Any], shape: Shape) -> Shape:
+    """Return the member of a tagged union that a map names, or else the whole union."""
+    for member in _alternatives(shape):
+        config = getattr(member.cls, "__struct_config__", None)
+        if config and config.tag is not None and fields.get(config.tag_field) == config.tag:
+            return member
+    for member in _alternatives(shape):
+        for key, field in member.fields.items():
+            hint = getattr(field.info, "annotation", None)  # pydantic's tags are literals.
+            if get_origin(hint) is Literal and get_args(hint) == (fields.get(key),):
+                return member
+    return shape
+
+
+def _nest_fields(fields: dict[str, Any], shape: Shape) -> dict[str, Any]:
+    """Move a key such as `limits.per_minute` into `limits`, if that is a field of a record."""
+    if any(member.kind == "dict" for member in _alternatives(shape)):
+        return fields  # A dotted key stays in its map.
+    nested = dict(fields)
+    parts: dict[str, dict[str, Any]] = {}
+    for key in fields:
+        name, _, rest = key.partition(".")
+        if rest and _has_field(shape, name) and not _has_field(shape, key):
+            is_section = fields.get(name) in (None, BLANK) or is_map(fields[name])
+            if is_section and belongs_to(lookup_field(shape, name)[1] or ANY, rest, None):
+                parts.setdefault(name, {})[rest] = nested.pop(key)
+    for name, part in parts.items():
+        nested[name] = merge(part, fields.get(name) or {})
+    return nested
+
+
+def belongs_to(shape: Shape, key: str, item: Any) -> bool:
+    """Return whether the rest of a dotted key, with its value, is a part of a value of `shape`."""
+    if _has_field(shape, key) or _has_field(shape, key.partition(".")[0]):
+        return True
+    # A map takes any key, but a map under a longer key is more likely its sibling.
+    return not is_map(item) and any(member.kind == "dict" for member in _alternatives(shape))
+
+
+def _has_field(shape: Shape, key: str) -> bool:
+    return any(key in member.fields for member in _alternatives(shape))
 
 
 def _choose_meaning(unsettled: Unsettled | None, shape: Shape) -> Any:
@@ -102,7 +153,7 @@ def _choose_meaning(unsettled: Unsettled | None, shape: Shape) -> Any:
     if not meanings or any(map(_accepts_string, members)):
         meanings.append(unsettled.text)  # If the type takes none of them, validation says so.
     is_open = not members or any(member.kind == "any" for member in members)
-    if unsettled.refusal or is_open or len(meanings) > 1:
+    if unsettled.problem or is_open or len(meanings) > 1:
         raise _UnsettledError(unsettled)
     return meanings[0]
 
@@ -148,6 +199,8 @@ def lookup_field(shape: Shape, name: str) -> tuple[str, Shape | None]:
 
     The shape is None if the type consists of records that ignore such a field.
     """
+    if not shape.is_root_model and (field := shape.fields.get(name)):
+        return field.key, field.shape  # This is only a shortcut.
     members = _alternatives(shape)
     for member in members:
         if member.kind == "dict":
@@ -178,20 +231,16 @@ def parse_variable(where: str, text: str, shape: Shape) -> Any:
         return text
     if word in ("true", "false"):
         return word == "true"
-    if (
-        word in BOOLEAN_WORDS
-    ):  # As text, `off` would turn a flag on. As a boolean, `NO` isn't Norway.
+    # As text, `off` would turn a flag on. As a boolean, `NO` isn't Norway.
+    if word in BOOLEAN_WORDS:
         return Unsettled(where, text, (BOOLEAN_WORDS[word],)).to_plain()
 
-    data = text.encode("utf-8", "surrogateescape")
     try:
-        value = msgspec.json.decode(data)
+        value = decode_json(text.encode("utf-8", "surrogateescape"))
+    except RepeatedKeyError as error:  # It is JSON, so it was hardly meant as text.
+        return Unsettled(where, problem=f"is invalid: {error}").to_plain()
     except DECODE_ERRORS:
         return text
-    try:
-        decode_json(data)
-    except DECODE_ERRORS as error:  # It is JSON, so it was hardly meant as text.
-        return Unsettled(where, refusal=f"is invalid: {error}").to_plain()
     if isinstance(value, int | float) and _must_stay_string(value, text, members):
         return text
     return value

@@ -51,7 +51,7 @@ class Unsettled(msgspec.Struct, frozen=True, array_like=True):
     """The value as it was written."""
     readings: tuple[Reading, ...] = ()
     """What it may mean, other than that text."""
-    refusal: str = ""
+    problem: str = ""
     """Why no type can settle it, if that is so."""
 
     def to_plain(self) -> dict[str, bytes]:
@@ -59,8 +59,8 @@ class Unsettled(msgspec.Struct, frozen=True, array_like=True):
 
     def explain(self, path: str) -> str:
         """Say what is wrong with the value at `path`, and how to put it right."""
-        if self.refusal:
-            return f"{self.where} {self.refusal}"
+        if self.problem:
+            return f"{self.where} {self.problem}"
         if _SECRET_NAME.search(path):  # Errors end up in logs.
             choice = "put it in double quotes if it is text"
         else:
@@ -118,7 +118,7 @@ def describe_unsettled(documents: Mapping[str, bytes]) -> list[str]:
 def as_written(plain: Any) -> Any:
     """Return a copy in which each unsettled value is its text, for people to look at."""
     if unsettled := unsettled_of(plain):
-        return unsettled.explain("") if unsettled.refusal else unsettled.text
+        return unsettled.explain("") if unsettled.problem else unsettled.text
     if isinstance(plain, dict):
         return None if plain == BLANK else {key: as_written(item) for key, item in plain.items()}
     if isinstance(plain, list):

@@ -89,6 +89,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
     _resolver: ConfigResolver
     _path: str
     _namespaces: Namespaces
+    _shape: Shape
 
     async def read(self, deadline: float) -> _ValueSnapshot:
         cluster = self._resolver.cluster
@@ -113,7 +114,8 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         cluster = self._resolver.cluster
         items = (cluster.state_machine.get(each, document_name(self._path)) for each in namespaces)
         documents = [item.document for item in items if item is not None]
-        return encode_in_order(cluster.plain_at(self._path, namespaces, documents, "encrypted"))
+        plain = cluster.plain_at(self._path, namespaces, documents, "encrypted", self._shape)
+        return encode_in_order(plain)
 
     async def write(self, before: _ValueSnapshot, after: _ValueSnapshot, deadline: float) -> None:
         # A batch may have a visitor's update too, so a task waits in `ConfigValue.update` instead.
@@ -185,8 +187,9 @@ class ConfigValue(Handle, Generic[T]):
         return self._valid_value(self._plain())
 
     def _plain(self) -> Any:
-        documents = self._resolver.documents_of(self._path, self._namespaces, self._codec.shape)
-        return self._cluster.plain_at(self._path, self._namespaces, documents, "decrypted")
+        shape = self._codec.shape
+        documents = self._resolver.documents_of(self._path, self._namespaces, shape)
+        return self._cluster.plain_at(self._path, self._namespaces, documents, "decrypted", shape)
 
     def _valid_value(self, plain: Any) -> T:
         """Convert plain data to the declared type, falling back to the last valid value."""
@@ -446,7 +449,7 @@ class DeclaredValues:
             if documents is None:
                 continue  # The document is scoped to other nodes, or in another namespace.
             plain = self._resolver.cluster.plain_at(
-                declared._path, declared._namespaces, documents, "decrypted"
+                declared._path, declared._namespaces, documents, "decrypted", declared._codec.shape
             )
             error = await self._executor(partial(declared._validation_error, plain))
             if error is not None:
@@ -485,7 +488,9 @@ async def update_unchecked(
             own = encode_in_order(apply_changes(msgspec.msgpack.decode(before.own), old, new))
         return msgspec.structs.replace(before, data=data, own=own)
 
-    target = _ValueUpdateTarget(handle._kernel, handle._resolver, handle._path, handle._namespaces)
+    target = _ValueUpdateTarget(
+        handle._kernel, handle._resolver, handle._path, handle._namespaces, handle._codec.shape
+    )
     key = (handle._namespaces, handle._path)
     scheduler = handle._kernel.calls.scheduler
     await handle._updates.update(scheduler, key, target, apply_change, timeout, run=run)

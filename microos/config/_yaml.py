@@ -57,6 +57,8 @@ class _Anchored(NamedTuple):
     value: Any
     values: int
     size: int
+    key: str | None
+    """What it means as a key, or None if it is a collection."""
 
 
 class _Builder:
@@ -88,7 +90,8 @@ class _Builder:
     def _node(self, event: Any, depth: int, *, is_key: bool = False) -> Any:
         """Return the value that starts with `event`."""
         if isinstance(event, yaml.AliasEvent):
-            return self._alias(event)
+            anchored = self._alias(event)
+            return anchored.key if is_key else anchored.value
         values_before, size_before = self._values, self._size
         self._count(event, values=0 if is_key else 1, size=2)
         value: Any
@@ -101,11 +104,13 @@ class _Builder:
             value = self._collection(event, depth)
         # An anchor counts only from the end of its value, which therefore can't contain itself.
         if event.anchor:
+            key = event.value if isinstance(event, yaml.ScalarEvent) else None
+            meaning = self._scalar(event) if is_key and key is not None else value
             values, size = self._values - values_before, self._size - size_before
-            self._anchors[event.anchor] = _Anchored(value, values, size)
+            self._anchors[event.anchor] = _Anchored(meaning, values, size, key)
         return value
 
-    def _alias(self, event: Any) -> Any:
+    def _alias(self, event: Any) -> _Anchored:
         anchored = self._anchors.get(event.anchor)
         if anchored is None:
             raise _error(
@@ -116,7 +121,7 @@ class _Builder:
         if self._room_for_aliases < 0:
             limit = limits.CONFIG_SOURCE_MAX
             raise _error(event, f"with its aliases, the source exceeds the limit of {limit} bytes")
-        return anchored.value
+        return anchored
 
     def _count(self, event: Any, values: int, size: int) -> None:
         self._values += values

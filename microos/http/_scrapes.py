@@ -78,7 +78,7 @@ def authorize_scrape(
 def _caller(headers: Mapping[str, str], get_node: Callable[[], Any], token: str = "") -> HttpCaller:
     """Borrow the API's caller, to authorize a scrape and to reach the node's thread."""
     node = handle_of_node(get_node())  # This blocks while a lazy node opens.
-    request = ApiRequest(method="GET", path="", token=token, headers=headers, names={}, query={})
+    request = ApiRequest(method="GET", path="", token=token, headers=headers, names={}, query=())
     return HttpCaller.from_request(node, request)
 
 

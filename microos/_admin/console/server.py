@@ -234,7 +234,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
             token=credential.token,
             headers={name.lower(): value for name, value in self.headers.items()},
             names=path_parameters,
-            query=dict(parse_qsl(query, keep_blank_values=True)),
+            query=parse_qsl(query, keep_blank_values=True),
             caller=credential.caller,
         )
         route.endpoint.admit(request, credential)

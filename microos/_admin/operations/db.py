@@ -22,6 +22,7 @@ from microos._admin.output import if_empty, json_text, table, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
 from microos._admin.registry import GROUPS, AdminCaller, http_operation, operation
 from microos._base import limits
+from microos._base.encoding.json_text import RepeatedKeyError, decode_json
 from microos._node.internals import features_of
 from microos.errors import MicroosError
 
@@ -36,7 +37,9 @@ def _parse_condition(text: str) -> tuple[str, Any]:
     """Parse FIELD=VALUE. If the value isn't valid JSON, it is treated as a string."""
     field, value = parse_label(text)
     try:
-        return field, msgspec.json.decode(value)
+        return field, decode_json(value.encode())
+    except RepeatedKeyError:
+        raise
     except msgspec.DecodeError:
         return field, value
 

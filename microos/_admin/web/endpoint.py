@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -45,7 +45,7 @@ from microos._admin.web.responses import (
     json_response,
 )
 from microos._base.encoding.codec import DECODE_ERRORS
-from microos._base.encoding.json_text import decode_json
+from microos._base.encoding.json_text import RepeatedKeyError, decode_json, describe_repeated_key
 from microos._base.limits import MIB
 from microos._base.python.extras import missing_extra
 from microos._base.security.access import OWNER_NAME, Actor, ActorKind, Identity, on_behalf_of
@@ -156,7 +156,7 @@ class ApiRequest(NamedTuple):
     headers: Mapping[str, str]
     names: Mapping[str, str]
     """The path parameters, still percent-encoded."""
-    query: Mapping[str, str]
+    query: Sequence[tuple[str, str]]
     body: bytes = b""
     caller: str = ""
     """Whose share the request uses (`shares.py`)."""
@@ -270,9 +270,11 @@ class OperationEndpoint:
         self._reject_unused(request)
         if not self._binding.has_body:
             types = {name: each.type for name, each in self._operation.parameters.items()}
-            arguments = {
-                name: _parse_query(text, types.get(name)) for name, text in request.query.items()
-            }
+            arguments = {}
+            for name, text in request.query:
+                if name in arguments:
+                    raise RejectedError(f"invalid query: {describe_repeated_key(name)}")
+                arguments[name] = _parse_query(text, types.get(name))
         elif self._operation.cloudevents:
             arguments = {"events": _parse_events(request)}
         else:
@@ -464,11 +466,14 @@ def _parse_query(text: str, kind: Any) -> Any:
     """Convert a query parameter, returning invalid values unchanged for `invoke` to report."""
     with suppress(*DECODE_ERRORS):
         return msgspec.convert(text, kind, strict=False)
-    with suppress(ValueError, *DECODE_ERRORS):
+    try:
         if kind in (UnixTime, UnixTime | None):
             return datetime.fromisoformat(text).timestamp()
-        return msgspec.json.decode(text)
-    return text
+        return decode_json(text.encode())
+    except RepeatedKeyError as error:
+        raise RejectedError(f"invalid query: {error}") from None
+    except (ValueError, *DECODE_ERRORS):
+        return text
 
 
 class StreamReader:

@@ -14,8 +14,12 @@ import msgspec
 _TOKEN = re.compile(rb'(?P<string>"[^"\\]*+(?:\\.[^"\\]*+)*+")(?P<colon>\s*+:)?|[{}]')
 
 
+class RepeatedKeyError(msgspec.DecodeError):
+    """The text is JSON, but an object in it has a key twice."""
+
+
 def decode_json(data: bytes, of: Any = Any) -> Any:
-    """Like `msgspec.json.decode`, but also raise its `DecodeError` for a repeated key.
+    """Like `msgspec.json.decode`, but also raise `RepeatedKeyError`.
 
     Args:
         of: A type that keeps every field, such as `dict[str, Any]`.
@@ -36,7 +40,7 @@ def _reject_repeated_keys(data: bytes) -> None:
             key = msgspec.json.decode(token["string"])
             if key in open_objects[-1]:
                 line = data.count(b"\n", 0, token.start()) + 1
-                raise msgspec.DecodeError(f"line {line}: {describe_repeated_key(key)}")
+                raise RepeatedKeyError(f"line {line}: {describe_repeated_key(key)}")
             open_objects[-1].add(key)
         elif token[0] == b"{":
             open_objects.append(set())

@@ -291,6 +291,9 @@ def test_an_account_changes_the_config_and_calls_an_endpoint(console: Console) -
     page.get_by_label("to confirm").fill("limits.double")
     call.click()
     expect(page.get_by_text('"42 s"')).to_be_visible()
+    page.get_by_label("number").fill('{"a": 1, "a": 2}')
+    call.click()
+    expect(page.get_by_text("duplicate key 'a'")).to_be_visible()
 
 
 def test_a_poison_event_is_one_click_from_the_overview_and_can_be_skipped(

@@ -98,6 +98,7 @@ def test_a_file_means_the_same_however_it_was_saved(name: str, text: str) -> Non
         ("a.json", '{"shop": {"a": "hunter2"},\n"shop": {}}', "line 2: duplicate key 'shop'"),
         ("a.json", '{"s": [{"a": 1,\n"\\u0061": "\\u003a"}]}', "line 2: duplicate key 'a'"),
         ("a.toml", "[shop]\na = 1\na = 'hunter2'\n", "line 3: duplicate key 'a'"),
+        ("a.yaml", "shop: [{a: {b: hunter2}, a.b: 2}]", "duplicate key 'a.b'"),
         ("a.toml", "[shop]\n[shop]\n", "line 2: .*shop"),
         ("a.toml", "[shop]\na = hunter2\n", "line 2"),
         ("a.toml", "[shop]\na = 'hunter2", "line 2"),
@@ -236,6 +237,39 @@ async def test_a_type_that_allows_several_meanings_settles_nothing(config_with: 
         with pytest.raises(RejectedError, match="is ambiguous") as refused:
             config.value(path, of).current
         assert "1234" not in str(refused.value)
+
+
+class Mail(msgspec.Struct, tag=True):
+    tls: bool
+
+
+class Post(msgspec.Struct, tag=True):
+    tls: str
+
+
+class MailModel(BaseModel):
+    type: Literal["Mail"]
+    tls: bool
+
+
+class PostModel(BaseModel):
+    type: Literal["Post"]
+    tls: str
+
+
+@pytest.mark.parametrize("of", [Mail | Post, MailModel | PostModel])
+async def test_a_tag_selects_the_type_that_settles_a_value(config_with: Open, of: Any) -> None:
+    config = config_with("a: {type: Mail, tls: no}\nb: {type: Post, tls: no}")
+
+    assert [config.value(name, of).current.tls for name in "ab"] == [False, "no"]
+
+
+async def test_an_alias_is_text_as_a_key_and_has_its_meaning_as_a_value(config_with: Open) -> None:
+    config = config_with("a: {&key 5: &value 0x10, &word no: 1}\nb: {*value : *key}\nc: *word")
+
+    assert config.get("b") == {"0x10": 5}
+    with pytest.raises(RejectedError, match="ambiguous"):
+        config.get("c")
 
 
 def laughs(levels: int) -> str:
@@ -428,6 +462,14 @@ def test_commands_follow_the_same_rules(tmp_path: Path) -> None:
         assert "not found" in run("get", "shop.hosts.c.example.com", fails=True)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("conditions", [("a=1", "a=2"), ('b={"a": 1, "a": 2}',)])
+def test_a_command_refuses_a_repeated_condition(tmp_path: Path, conditions: list[str]) -> None:
+    ended = terminal.microos("--node", str(tmp_path), "db", "count", "shop", "orders", *conditions)
+
+    assert (ended.returncode, "duplicate key 'a'" in ended.stderr) == (2, True)
+
+
 # Scopes and paths.
 
 
@@ -466,6 +508,71 @@ async def test_a_path_finds_the_higher_layer_however_that_nests_it(config_with: 
 
     assert config_with(nested, dotted).get("shop.a.b") == 2
     assert config_with(dotted, nested).get("shop.a.b") == 1
+
+
+async def test_a_value_that_two_layers_spell_differently_is_in_its_map_once(
+    config_with: Open,
+) -> None:
+    config = config_with("shop: {hosts: {a.b.com: 1, a.c.com: 1, d.com: 1}}")
+    # This is what a node without the file writes.
+    await config.set("shop.hosts.a", {"b": {"com": 2}, "c": {}})
+    await config.set("shop.hosts.a.c", {"com": 3})
+    assert config.get("shop.hosts") == {"a.b.com": 2, "a.c.com": 3, "d.com": 1}
+    assert config.get("shop.hosts.a.b") == {"com": 2}
+
+    await config.set("shop.hosts.d", {"com": 0})
+    await config.set("shop.hosts.d.com", 4, secret=True)
+    assert config.get("shop.hosts.d.com") == config.get("shop")["hosts"]["d.com"] == 4
+
+    config = config_with("shop: {limits: {a: 1, b: 1}}", "shop: {limits.a: 2}")
+    assert config.get("shop") == {"limits": {"a": 2, "b": 1}}
+    assert config.get("shop.limits") == {"a": 2, "b": 1}
+
+
+async def test_a_write_reaches_a_dotted_key_that_the_replica_has_yet_to_get(
+    nursery: trio.Nursery,
+) -> None:
+    class Lagging(OneNode):
+        async def barrier(self, *, timeout: float) -> None:
+            await self.config.set("shop", {"hosts": {"a.b.com": 1}})
+
+    config = Lagging(nursery).config
+    await config.set("shop.hosts.a.b.com", 2)
+
+    assert config.get("shop.hosts") == {"a.b.com": 2}
+
+
+class Retry(msgspec.Struct, forbid_unknown_fields=True):
+    times: int = 0
+    is_on: bool = True
+
+
+class Orders(msgspec.Struct):
+    retry: Retry = msgspec.field(default_factory=Retry)
+    hosts: dict[str, int] = {}
+
+
+async def test_a_type_reads_the_dotted_keys_that_name_its_fields(config_with: Open) -> None:
+    config = config_with("a: {orders.retry.times: 3, orders: {retry.is_on: no, hosts.b.com: 1}}")
+
+    assert config.value("a.orders", Orders).current == Orders(Retry(3, False), {"b.com": 1})
+    assert config.value("a.orders.retry", Retry).current == Retry(3, False)
+    assert config.value("a.orders.hosts", dict[str, int]).current == {"b.com": 1}
+    await config.set("a.orders.retry", {"times": 4})
+    assert config.value("a.orders.retry", Retry).current == Retry(4, False)
+    assert config.value("a.orders", Orders).current.retry == Retry(4, False)
+
+    await config.set("b", {"retry.times": 1})
+    retry = config.value("b.retry", Retry)
+    assert await retry.update(lambda old: Retry(old.times + 1)) == retry.current == Retry(2)
+
+
+async def test_a_longer_host_name_is_no_part_of_a_shorter_one(config_with: Open) -> None:
+    config = config_with("hosts: {b.com: {times: 1}, b.com.au: {times: 2}}")
+
+    assert config.value("hosts.b.com", Retry).current == Retry(1)
+    assert config.value("hosts.b.com", dict[str, int]).current == {"times": 1}
+    assert config.get("hosts.b") is None
 
 
 def random_paths(random: Random) -> dict[str, list[str]]:

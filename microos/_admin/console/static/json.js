@@ -12,6 +12,8 @@ export class RawJson {
   }
 }
 
+export class RepeatedKeyError extends SyntaxError {}
+
 function parseScalar(token) {
   const value = JSON.parse(token);
   return !Number.isSafeInteger(value) && /^-?\d+$/.test(token) ? BigInt(token) : value;
@@ -48,7 +50,7 @@ export function parse(text, { uniqueKeys = false } = {}) {
     position++;
     const keys = new Set();
     for (const [key] of uniqueKeys ? entries : []) {
-      if (keys.has(key)) throw new SyntaxError(`duplicate key ${JSON.stringify(key)}`);
+      if (keys.has(key)) throw new RepeatedKeyError(`duplicate key ${JSON.stringify(key)}`);
       keys.add(key);
     }
     return build(token === "{" ? {} : [], entries);

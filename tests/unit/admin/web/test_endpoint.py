@@ -183,6 +183,13 @@ def test_a_body_with_a_repeated_key_changes_nothing(connect: Connect) -> None:
     assert client.get(path).status_code == 404
 
 
+@pytest.mark.parametrize("query", ['where={"a":1,"a":2}', 'where={"a":1}&where={"b":2}'])
+def test_a_query_with_a_repeated_key_is_refused(connect: Connect, query: str) -> None:
+    response = connect("microos:admin").get(f"/databases/shop/orders?{query}")
+
+    assert (response.status_code, "duplicate key" in response.text) == (422, True)
+
+
 def test_a_write_rejects_a_condition_that_it_would_ignore(connect: Connect) -> None:
     client, path = connect("microos:admin"), "/store/visits/home"
     assert client.put(path, json={"value": 1}).status_code == 200

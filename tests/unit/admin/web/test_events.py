@@ -307,7 +307,7 @@ def test_new_events_can_be_followed_and_resumed(node: blocking.Node, client: Tes
 
     def follow(**arguments: Any) -> StreamReader:
         caller = HttpCaller.from_request(
-            handle_of(node), ApiRequest("GET", "/events/tail", "", {}, {}, {})
+            handle_of(node), ApiRequest("GET", "/events/tail", "", {}, {}, ())
         )
         operation = operations()["event.tail"]
         return StreamReader(operation, caller, {"topic": "parcel.sent", **arguments})

@@ -4,7 +4,7 @@ import * as api from "../api.js";
 import { useCluster, useScope } from "../context.js";
 import { formatJson, formatMs, formatValue } from "../format.js";
 import { html } from "../html.js";
-import { exact, parse } from "../json.js";
+import { exact, parse, RawJson, RepeatedKeyError } from "../json.js";
 import { ConfirmName, Dialog, ErrorMessage, Select } from "../widgets.js";
 
 const DEPTH_MAX = 32;
@@ -45,13 +45,14 @@ function defaultOf(schema, definitions, outer = [], form = { fields: 0 }) {
   );
 }
 
-// Invalid JSON is sent as a string, so that the service rejects it with a useful message.
+// Invalid JSON is sent as a string, so that the service rejects it with a useful message. JSON
+// with a repeated key is sent as it was typed, so that the API refuses it by name.
 function parseInput(type, text) {
   if (type === "string") return text;
   try {
-    return parse(text);
-  } catch {
-    return text;
+    return parse(text, { uniqueKeys: true });
+  } catch (error) {
+    return error instanceof RepeatedKeyError ? new RawJson(text) : text;
   }
 }
 
