@@ -94,7 +94,7 @@ class Environment(LocalSource):
 
     def document(self, name: str, lower: list[bytes], path: str, shape: Shape) -> bytes | None:
         names = self._names & spellings(name)
-        for other in names:
+        for other in sorted(names):
             # A variable for `shop` is meant for `Shop` only if there is no `shop`.
             if other != name and self._exists(other):
                 names = names - {other}
