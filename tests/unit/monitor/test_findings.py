@@ -303,9 +303,9 @@ def test_cluster_problems_are_reported_until_they_are_fixed() -> None:
 @pytest.mark.parametrize(
     ("size", "ending", "data", "is_lost"),
     [
-        (1, "stop", "kept", False),  # A node that is the whole ring saves its keys.
+        (1, "stop", "kept", False),  # A graceful stop saves the keys.
         (1, "power loss", "kept", True),
-        (3, "stop", "kept", True),
+        (3, "stop", "kept", False),
         (3, "power loss", "kept", True),
         (2, "rolling restart", "kept", False),
         (1, "stop", "deleted", False),
@@ -348,6 +348,8 @@ def test_doctor_reports_a_loss_of_application_data_in_memory(
 
         found = await losses(cluster)
         assert len(found) == is_lost
+        is_there = await cluster[0].kv.bucket("carts", int).get("ann") == 1
+        assert is_there == (data == "kept" and not is_lost)
         for finding in found:
             assert re.search(r"at \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC", finding.problem)
             assert "durable=True" in finding.advice
