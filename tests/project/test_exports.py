@@ -338,6 +338,8 @@ def test_import_microos_loads_few_modules() -> None:
         "microos._base.encoding.text",
         "microos._base.addresses",
         "microos._base.addresses.urls",
+        "microos._base.failures",
+        "microos._base.failures.excerpts",
         "microos._base.timing",
         "microos._base.timing.duration",
         "microos._base.python",

@@ -28,11 +28,12 @@ from microos._base import limits
 from microos._base.timing.clock import SystemClock
 from microos._base.values import UNTYPED, codec_of
 from microos._base.values.sizes import is_larger
+from microos._base.values.small import ROOM, counter_of
 from microos._node.backup_file import may_be_backup
 from microos.event._kafka.progress import MARK
 
 PROGRAM = """
-import dataclasses, logging, sys
+import collections, dataclasses, logging, sys, types
 from typing import Any
 import pydantic, microos, microos.blocking
 
@@ -53,6 +54,9 @@ VALUES = [
     doubled(lambda each: [each, each], "x" * 100),
     doubled(lambda each: (each, each), ()),
     doubled(lambda each: {"a": each, "b": each}, None),
+    doubled(lambda each: types.MappingProxyType({"a": each, "b": each}), None),
+    doubled(lambda each: collections.UserDict(a=each, b=each), None),
+    doubled(lambda each: collections.UserList([each, each]), None),
     doubled(lambda each: Pair(each, each), 0),
     doubled(lambda each: Model(parts=[each, each]), 0),
     ["x" * 500_000] * 10_000,
@@ -92,7 +96,8 @@ with microos.blocking.open(shop, settings=settings) as node:
                 assert len(str(error)) < 1000
             else:
                 raise AssertionError(index)
-        assert length(value) == 1
+        if not isinstance(value, collections.UserDict | collections.UserList):  # Unsupported.
+            assert length(value) == 1
         microos.log.get("shop").warning("seen", value=value)
         microos.log.get("shop").warning("seen %s", value)
         with microos.trace.span("seen", value=value):
@@ -184,6 +189,27 @@ def test_a_value_that_fits_is_not_refused(value: Any) -> None:
     assert not is_larger(value, len(UNTYPED.encode(value)))
 
 
+@pytest.mark.parametrize(
+    ("hint", "wrap"),
+    [
+        (str | None, lambda text: text),
+        (tuple[int, bytes], lambda text: (1, text.encode())),
+        (dict[str, int], lambda text: {text: 1}),
+        (dict[str, Any], lambda text: {"a": [1, text]}),
+        (dict[str, int], lambda text: {"wrong": [text]}),
+        (Any, lambda text: {text: 1}),
+        (None, lambda text: Album(name=text, photos=[])),
+        (None, lambda text: Album(name="", photos=[text.encode()])),
+    ],
+)
+def test_only_a_small_value_goes_unmeasured(hint: Any, wrap: Callable[[str], Any]) -> None:
+    codec = codec_of(list[Name | Album if hint is None else hint], "test")
+
+    assert counter_of(codec.shape)([wrap("x")] * 20, ROOM) > 0
+    with pytest.raises(microos.LimitError):
+        codec.encode([wrap("x" * 600_000)] * 20, limit=limits.MIB)
+
+
 class Summary(BaseModel):
     pages: list[str]
 
@@ -232,6 +258,49 @@ async def test_expensive_reads_delay_only_their_own_account(
             waits.append(trio.current_time() - started)
 
     assert max(waits) < 0.25
+
+
+async def test_a_read_that_has_started_is_never_paused(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "thread_time", trio.current_time)
+    connection = trio.Lock()
+    held = []
+
+    async def read() -> None:
+        async with connection:
+            started = trio.current_time()
+            autojump_clock.jump(0.2)
+            await trio.sleep(0.001)
+            held.append(trio.current_time() - started)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(8):
+            nursery.start_soon(paced, read(), "eve", SystemClock())
+
+    assert held == pytest.approx([0.201] * 8)
+
+
+@pytest.mark.parametrize(("connections", "cost"), [(8, 0.005), (1, 0.04)])
+async def test_an_ordinary_caller_gets_the_whole_thread(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, connections: int, cost: float
+) -> None:
+    monkeypatch.setattr(time, "thread_time", trio.current_time)
+
+    async def read() -> None:
+        await trio.lowlevel.checkpoint()
+        autojump_clock.jump(cost)
+
+    async def read_many() -> None:
+        for _ in range(20):
+            await paced(read(), "ann", SystemClock())
+
+    started = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for _ in range(connections):
+            nursery.start_soon(read_many)
+
+    assert trio.current_time() - started == pytest.approx(20 * connections * cost)
 
 
 LONG = "a b" * 300_000

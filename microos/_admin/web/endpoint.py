@@ -33,7 +33,7 @@ from microos._admin.operations import operations
 from microos._admin.parameters import UnixTime
 from microos._admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._admin.web.guard import NO_ACCOUNT, OWNER, ApiCredential, check_scope
-from microos._admin.web.pacing import paced
+from microos._admin.web.pacing import paced, wait_for_share
 from microos._admin.web.responses import (
     HEADERS,
     MissingNode,
@@ -489,7 +489,7 @@ class StreamReader:
         self._arguments = arguments
         self._error: Exception | None = None
         self._sender, self._receiver = trio.open_memory_channel[Any](STREAM_BUFFER)
-        caller.send = self._sender.send
+        caller.send = self._send
         caller.started = partial(self._sender.send, self._STARTED)
         self._account = account
         self.cancel = front_ends_of(caller.node).portal.send(self._produce(), lambda: None).cancel
@@ -515,6 +515,10 @@ class StreamReader:
         if self._operation.cloudevents:
             items = [cloudevents.to_json(item, self._caller.node.cluster) for item in items]
         return b"".join(b"data: %b\n\n" % encode(item) for item in items) or b":\n\n"
+
+    async def _send(self, item: Any) -> None:
+        await wait_for_share(self._account, self._caller.clock)
+        await self._sender.send(item)
 
     async def _produce(self) -> None:
         with self._sender:

@@ -3,10 +3,11 @@
 Reading a value decodes it in that thread, which takes a tenth of a second for a legal megabyte of
 nested lists. A request doesn't show what it will cost, and with eight such reads ready to run,
 everyone else would wait for them all. Another thread wouldn't help, because the decoder holds the
-GIL. So we time each step of a read, from one `await` to the next, and a caller that has used more
-than its share waits before its next step. The others then wait for one step at most.
+GIL. So we time each step of a read, from one `await` to the next. After a step that has stalled the
+thread, the caller's next read waits for twice as long. Ordinary values cost a caller nothing.
 
-This is the generic cell rate algorithm (GCRA), with CPU time in place of cells.
+A read only waits before it starts, and a stream also before it hands over an item. At any other
+`await`, it might hold a connection that others need, or have a deadline running.
 
 Threads: the node's.
 """
@@ -17,6 +18,7 @@ import time
 import types
 from collections.abc import Coroutine, Generator
 from contextlib import closing
+from dataclasses import dataclass, field
 from math import inf
 from typing import Any, TypeVar
 
@@ -27,42 +29,87 @@ from microos._base.timing.clock import Clock
 T = TypeVar("T")
 
 SHARE = 1 / 3
-"""The part of the time that one caller's reads may take. Encoding their results takes more."""
+"""The part of the time for which one caller's reads may stall the thread."""
 
-BURST = 0.05
-"""The seconds of CPU time that a caller may use at once after a pause."""
+STALL = 0.05
+"""The seconds of CPU time from which a step counts as a stall."""
 
-_resume_times: trio.lowlevel.RunVar[dict[str, float]] = trio.lowlevel.RunVar("resume_times")
-"""When each recent caller may take its next step."""
+HEAD_START = 0.002
+"""The seconds that a read has to show its cost, before the caller's next one starts anyway."""
+
+HEAD_START_AFTER_STALL = 0.05
+"""The same for a caller that has had to wait, whose next read is likely to be expensive too."""
+
+
+@dataclass
+class _Pace:
+    """The state of a caller that has reads in progress, or has recently stalled the thread."""
+
+    reads: int = 0
+    resumes_at: float = -inf
+    has_stalled: bool = False
+    """Whether there has been a stall since a read last had to wait."""
+    queue: trio.Lock = field(default_factory=trio.Lock)
+    latest_read_ended: trio.Event = field(default_factory=trio.Event)
+
+
+_paces: trio.lowlevel.RunVar[dict[str, _Pace]] = trio.lowlevel.RunVar("paces")
 
 
 async def paced(read: Coroutine[Any, Any, T], caller: str, clock: Clock) -> T:
-    """Run a read, and delay its steps while its caller is beyond its share."""
-    resume_times = _resume_times.get(None)
-    if resume_times is None:
-        _resume_times.set(resume_times := {})
-    if caller not in resume_times:
-        idle_since = clock.now() - BURST / SHARE
-        for each in [each for each, at in resume_times.items() if at < idle_since]:
-            del resume_times[each]
+    """Run a read once it is the caller's turn, and charge the caller for its stalls."""
+    paces = _paces.get(None)
+    if paces is None:
+        _paces.set(paces := {})
+    if caller not in paces:
+        now = clock.now()
+        for name, each in list(paces.items()):
+            if not each.reads and each.resumes_at <= now:
+                del paces[name]
+    pace = paces.setdefault(caller, _Pace())
+    pace.reads += 1
+    ended = trio.Event()
+    try:
+        with closing(read):
+            if pace.reads > 1 or pace.resumes_at > clock.now():  # This test only saves time.
+                async with pace.queue:
+                    if not pace.latest_read_ended.is_set():
+                        with trio.move_on_after(HEAD_START):
+                            await pace.latest_read_ended.wait()
+                    await wait_for_share(caller, clock)
+            pace.latest_read_ended = ended
+            return await _timed(read, pace, clock)
+    finally:
+        ended.set()
+        pace.reads -= 1
 
+
+async def wait_for_share(caller: str, clock: Clock) -> None:
+    """Within `paced`, wait until the caller has made up for its stalls."""
+    pace = _paces.get()[caller]
+    while (delay := (resumes_at := pace.resumes_at) - clock.now()) > 0:
+        await clock.sleep(delay)
+        if pace.resumes_at == resumes_at and pace.has_stalled:
+            # We go first. If the others started with us, their stalls would come all in a row.
+            pace.has_stalled = False
+            pace.resumes_at = clock.now() + HEAD_START_AFTER_STALL
+            return
+
+
+async def _timed(read: Coroutine[Any, Any, T], pace: _Pace, clock: Clock) -> T:
     outcome = None
-    with closing(read):
-        while True:
-            while (delay := resume_times.get(caller, -inf) - (now := clock.now())) > 0:
-                # The read has been woken, and must get its outcome even if it is cancelled now.
-                with trio.CancelScope(shield=True):
-                    await clock.sleep(delay)
-            started = time.thread_time()
-            try:
-                request = read.send(outcome)
-            except StopIteration as end:
-                result: T = end.value
-                return result
-            finally:
-                earliest = max(resume_times.get(caller, -inf), now - BURST / SHARE)
-                resume_times[caller] = earliest + (time.thread_time() - started) / SHARE
-            outcome = await _ask_trio(request)
+    while True:
+        now, started = clock.now(), time.thread_time()
+        try:
+            request = read.send(outcome)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            if (spent := time.thread_time() - started) >= STALL:
+                pace.resumes_at = max(pace.resumes_at, now) + spent / SHARE
+                pace.has_stalled = True
+        outcome = await _ask_trio(request)
 
 
 @types.coroutine

@@ -17,9 +17,12 @@ from __future__ import annotations
 
 import gc
 import json
-from collections import deque
+from collections import ChainMap, UserDict, UserList, deque
 from collections.abc import Callable
 from enum import Enum
+from itertools import repeat
+from operator import is_
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, Literal
 
 import msgspec
@@ -42,6 +45,7 @@ REDACTION_MARGIN = 4096
 """The length of the longest secret that `safe_excerpt` hides wherever it occurs in a text."""
 
 _NUMBERS = frozenset((type(None), bool, int, float))
+_WRAPPERS = (ChainMap, MappingProxyType, SimpleNamespace, UserDict, UserList)
 _MARKS_OF_RECORDS = (
     "__dataclass_fields__",
     "__struct_fields__",
@@ -205,41 +209,40 @@ def is_too_large_to_show(value: Any) -> bool:
     if type(value) in _NUMBERS:  # This test only saves time.
         return False
     try:
-        return _shown_size(value, {}) > limits.SHOWN_VALUE_MAX
+        return _room_after(value, limits.SHOWN_VALUE_MAX, []) < 0
     except Exception:  # A subclass may raise anything, and printing it will fail in the same way.
         return False
 
 
-def _shown_size(value: Any, known: dict[int, int]) -> int:
-    """Count the items and characters that printing a value expands to, up to the limit.
+def _room_after(value: Any, room: int, parents: list[Any]) -> int:
+    """Subtract the size that printing a value expands it to, until the room is used up.
 
     Unlike a codec, `repr` shows every field of a record, and cuts a cycle short.
     """
     cls = type(value)  # Not `isinstance`, which would evaluate Django's lazy objects.
-    if issubclass(cls, (str, bytes, bytearray)):
-        return len(value)
-    key = id(value)  # det: only tells whether an object has been seen
-    if key in known:
-        return known[key]
-
     parts: Any
-    if issubclass(cls, dict):
-        parts = [*dict.keys(value), *dict.values(value)]
-    elif issubclass(cls, (list, tuple, set, frozenset, deque)):
+    if issubclass(cls, (str, bytes, bytearray)):
+        return room - len(value)
+    if issubclass(cls, (list, tuple, set, frozenset, deque)):
         parts = value
-    elif any(hasattr(cls, name) for name in _MARKS_OF_RECORDS):
+    elif issubclass(cls, dict):
+        parts = [*dict.keys(value), *dict.values(value)]
+    elif issubclass(cls, _WRAPPERS) or any(hasattr(cls, name) for name in _MARKS_OF_RECORDS):
         parts = gc.get_referents(value)  # This runs none of the application's code.
     else:
-        return 0
+        return room
+    if any(map(is_, parents, repeat(value))):
+        return room
 
-    known[key] = size = len(parts)
+    room -= 64 + len(parts)  # About what an empty collection takes in memory.
+    parents.append(value)
     for part in parts:
-        if size > limits.SHOWN_VALUE_MAX:
+        if room < 0:
             break
         if type(part) not in _NUMBERS:
-            size += _shown_size(part, known)
-    known[key] = size
-    return size
+            room = _room_after(part, room, parents)
+    parents.pop()
+    return room
 
 
 def _str_or_placeholder(value: Any) -> str:

@@ -38,6 +38,7 @@ from microos._base.values.secrets import (
 from microos._base.values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of
 from microos._base.values.sizes import is_larger
 from microos._base.values.skeleton import Skeleton, exceeds, skeleton_of
+from microos._base.values.small import ROOM, counter_of
 from microos._base.values.tags import MARKER, UNSET, has_only_unset_tags, resolve_tags
 from microos._base.values.unknown_fields import UnknownFields
 from microos._base.values.unset import validate_models
@@ -303,7 +304,18 @@ class Codec(Generic[T]):
         except InvalidValueError as error:
             raise self._wrong_type(where, value, error) from error
 
+    @cached_property
+    def _count(self) -> Callable[[Any, int], int]:
+        return counter_of(self.shape)
+
     def _check_size(self, value: Any, where: str, limit: int) -> None:
+        count = self._count
+        try:
+            if count(value, ROOM) >= 0:
+                return
+        except Exception:  # Not `suppress`, which would take longer than counting does.
+            pass
+
         try:
             try:
                 is_too_large = is_larger(value, limit + _SIZE_MARGIN, self.shape)

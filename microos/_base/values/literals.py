@@ -18,6 +18,7 @@ DEPTH_MAX = 16
 
 _TUPLE = PREFIX + "tuple"
 _PRIMITIVES = frozenset(PRIMITIVES)
+_NUMBERS = _PRIMITIVES - {str, bytes}
 
 TUPLE_HEADER = encode_in_order({_TUPLE: None}).removesuffix(encode_in_order(None))
 """What precedes the array in the MessagePack of a tagged tuple."""
@@ -51,7 +52,7 @@ def _to_plain(value: Any, depth: int, room: list[int]) -> Any:
     size = 0
     if cls is dict:
         for key, item in value.items():
-            if type(key) is not str or key.startswith(PREFIX):
+            if type(key) is not str or (PREFIX in key and key.startswith(PREFIX)):  # `in` is quick.
                 raise TypeError("the key may need a tag")
             size += len(key)
             if (kind := type(item)) is str or kind is bytes:
@@ -60,7 +61,9 @@ def _to_plain(value: Any, depth: int, room: list[int]) -> Any:
                 plain = dict(value) if plain is value else plain
                 plain[key] = new
     elif cls is tuple or cls is list:
-        for item in value:
+        # A compiled loop finds out sooner that a long list has nothing to count or to convert.
+        is_numeric = len(value) > 16 and _NUMBERS.issuperset(map(type, value))
+        for item in () if is_numeric else value:
             if (kind := type(item)) is str or kind is bytes:
                 size += len(item)
             elif kind not in _PRIMITIVES:

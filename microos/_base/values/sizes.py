@@ -7,13 +7,15 @@ a list repeats a million times. Checking the length of the output would come too
 The measured size is a lower bound, so that nothing that fits is refused. It counts a byte for each
 item and character, and skips undeclared fields and whatever a custom serializer writes.
 
+Most values never get here, because `small.py` shows that they are nowhere near a limit.
+
 Threads: any.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection
+from collections import UserList, deque
+from collections.abc import Collection, Mapping, ValuesView
 from functools import lru_cache
 from itertools import chain, repeat
 from typing import Any
@@ -26,7 +28,7 @@ _COLUMN_MIN = 16
 
 _STRINGS = frozenset((str, bytes, bytearray))
 _NUMBERS = frozenset((type(None), bool, int, float))
-_ARRAYS = (list, tuple, set, frozenset, deque)
+_ARRAYS = (list, tuple, set, frozenset, deque, UserList, ValuesView)
 
 _Known = dict[tuple[int, Shape], tuple[int, object]]
 """The size of each part by its `id` and declared shape. Holding the part keeps its `id` unique."""
@@ -78,17 +80,6 @@ def _size_of_one(value: Any, shape: Shape, room: int, known: _Known) -> int:
             return _size(value, ANY, room, known) + _size(value.values(), ANY, room, known)
         if cls is list or cls is tuple:
             return _size(value, ANY, room, known)
-    elif cls is shape.cls and shape.kind == "record" and cls is not dict:
-        size = 0
-        for name, part in _written_attributes(shape):
-            item: Any = getattr(value, name, None)
-            if type(item) is str:
-                size += len(item)
-            elif type(item) not in _NUMBERS and not issubclass(type(item), SCALARS):
-                size += _size((item,), part, room - size, known)
-            elif type(item) in _STRINGS:
-                size += len(item)
-        return size + 1
     return _size_of_column([value], shape, room, known)
 
 
@@ -109,16 +100,16 @@ def _size_of_column(values: list[Any], declared: Shape, room: int, known: _Known
         else:
             items = first if len(values) == 1 else list(chain.from_iterable(values))
             return _size(items, shape.parts[0] if shape.kind == "list" else ANY, room, known)
-    elif issubclass(cls, dict) and shape.kind == "record":
+    elif issubclass(cls, Mapping) and shape.kind == "record":
         columns = [
             ([each[key] for each in values if key in each], field.shape)
             for key, field in shape.fields.items()
         ]
-    elif issubclass(cls, dict):
+    elif issubclass(cls, Mapping):
         key_shape, item_shape = shape.parts if shape.kind == "dict" else (ANY, ANY)
         columns = [
             (list(chain.from_iterable(values)), key_shape),
-            (list(chain.from_iterable(map(dict.values, values))), item_shape),
+            (list(chain.from_iterable(each.values() for each in values)), item_shape),
         ]
     elif shape.kind == "record" and not issubclass(cls, shape.instance_of):
         return 0  # This stands in for a record, and reading its attributes may run queries.
@@ -126,7 +117,7 @@ def _size_of_column(values: list[Any], declared: Shape, room: int, known: _Known
         record = shape if shape.kind == "record" else shape_of_value(first)
         columns = [
             (list(map(getattr, values, repeat(name), repeat(None))), part)
-            for name, part in _written_attributes(record)
+            for name, part in written_attributes(record)
         ]
 
     size = 0
@@ -136,7 +127,7 @@ def _size_of_column(values: list[Any], declared: Shape, room: int, known: _Known
 
 
 @lru_cache(1024)
-def _written_attributes(record: Shape) -> list[tuple[str, Shape]]:
+def written_attributes(record: Shape) -> list[tuple[str, Shape]]:
     """Return the name and the shape of each attribute that is written as it is."""
     serialized = record.fields_with_serializers
     if WHOLE_MODEL in serialized:
