@@ -249,7 +249,7 @@ def _str_or_placeholder(value: Any) -> str:
     # A class with a `__str__` of its own chooses what to show, but pydantic's shows every field.
     cls: Any = type(value)
     shows_all = cls.__str__ is object.__str__ or hasattr(cls, "__pydantic_fields__")
-    if shows_all and is_too_large_to_show(value):
+    if (shows_all or cls is MappingProxyType) and is_too_large_to_show(value):
         return f"<{cls.__name__} of more than {limits.SHOWN_VALUE_MAX} bytes>"
     try:
         return str(value)
