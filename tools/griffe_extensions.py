@@ -20,6 +20,14 @@ class SingularExamples(griffe.Extension):
             obj.docstring.value = re.sub(r"(?m)^Example:$", "Examples:", obj.docstring.value)
 
 
+class SourceLayouts(griffe.Extension):
+    """Hides the section of a package's docstring that draws its private folders."""
+
+    def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
+        if obj.docstring:
+            obj.docstring.value = obj.docstring.value.partition("\n\nSource layout\n")[0]
+
+
 class InternalConstructors(griffe.Extension):
     """Hides constructors without documented arguments, which applications don't call."""
 

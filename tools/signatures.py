@@ -70,7 +70,7 @@ def with_signatures(page: Path) -> str:
         if module in modules and is_selected:
             entries.append(_entry(dotted.removeprefix(f"{modules[0]}."), module, name, value))
 
-    introduction = description(import_module(modules[0]))
+    introduction = description(import_module(modules[0])).partition("\n\nSource layout\n")[0]
     section = SECTION.format(introduction=introduction, entries="\n\n".join(entries))
     return text.replace("::: ", f"{section}::: ", 1)
 
