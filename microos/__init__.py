@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from microos.router._middleware import middleware
     from microos.service._current import Call, current_call
     from microos.service._service import Service
-    from microos.task._current import current_task
+    from microos.task._functions.current import current_task
 
 __version__ = "0.7.0"
 

@@ -39,7 +39,7 @@ with collector_paused():
     from microos._node.node import Node
     from microos.service._service import Service
     from microos.settings import Settings
-    from microos.task import _current
+    from microos.task._functions import current as _current
 
 __all__ = ["LazyNode", "Node", "current_node", "current_task", "lazy", "open"]
 __dir__ = dir_of_exports(globals())

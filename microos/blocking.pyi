@@ -61,7 +61,7 @@ from microos.router._statistics import RouterStatistics
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.sync._messages import LockOwner, LockWaiter
-from microos.task._record import TaskDetails, TaskState, TaskStatus
+from microos.task._records.record import TaskDetails, TaskState, TaskStatus
 from microos.trace._traces import Trace, TraceSearchResult
 
 P = ParamSpec("P")

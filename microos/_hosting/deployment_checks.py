@@ -20,7 +20,7 @@ from microos._hosting.workers.siblings import SERVED, SiblingRegistry, live_proc
 from microos._kernel.net.local import sockets
 from microos._kernel.workers.registry import ProcessRecord
 from microos.service._service import Service, tasks_of
-from microos.task._loaded_code import loaded_code, release_of
+from microos.task._functions.loaded_code import loaded_code, release_of
 
 SAMPLE_SIZE = 16
 

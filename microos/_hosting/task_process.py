@@ -1,7 +1,7 @@
 """The programs of the children that run `def` tasks, and of their fork server.
 
 A child inherits the application from the fork server, or else imports it. It runs the attempts that
-the parent sends (`task/_process_pool.py`), one at a time, until the parent closes the socket.
+the parent sends (`task/_children/process_pool.py`), one at a time, until the parent closes the socket.
 
 Its node is a client with the parent's front end, middleware and lifespan hooks, which announces no
 service, and holds only the locks that tasks acquire. Opening it touches so much code that the child
@@ -76,9 +76,12 @@ from microos.metrics._process import has_application_metrics
 from microos.service._host import traced_subscriber
 from microos.service._service import Service, tasks_of, unannounced_service
 from microos.service._serving import HandlerRunner, serve_endpoints
-from microos.task._assignments import Assignment
-from microos.task._attempt import AttemptEnd, AttemptHost, LocalAttempt
-from microos.task._child_messages import (
+from microos.task._celery.worker_hooks import hooks_of
+from microos.task._children.fork_server import OPENS_NODE, obstacle_to_forking, serve_forks
+from microos.task._children.importability import MAIN_MODULES, resolve
+from microos.task._children.keeper import fork_under_keeper
+from microos.task._children.main_thread import MainThread, flush_output
+from microos.task._children.messages import (
     LENGTH,
     ChildApplication,
     ChildAssignment,
@@ -100,15 +103,12 @@ from microos.task._child_messages import (
     ImportPath,
     frame,
 )
-from microos.task._context import AppOrigin, task_caller
-from microos.task._current import running_attempt
-from microos.task._fork_server import OPENS_NODE, obstacle_to_forking, serve_forks
-from microos.task._function import BoundTask, task_modules
-from microos.task._importability import MAIN_MODULES, resolve
-from microos.task._keeper import fork_under_keeper
-from microos.task._loaded_code import only_importing, require_unchanged
-from microos.task._main_thread import MainThread, flush_output
-from microos.task._worker_hooks import hooks_of
+from microos.task._client.assignments import Assignment
+from microos.task._functions.context import AppOrigin, task_caller
+from microos.task._functions.current import running_attempt
+from microos.task._functions.function import BoundTask, task_modules
+from microos.task._functions.loaded_code import only_importing, require_unchanged
+from microos.task._workers.attempt import AttemptEnd, AttemptHost, LocalAttempt
 from microos.trace._instrumentation import instrument
 
 AGENT_POLL_INTERVAL = 0.5

@@ -51,7 +51,7 @@ from microos.event._log.state_machine import EventStateMachine
 from microos.kv._durable.state_machine import DurableStateMachine
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import SnapshotMark
-from microos.task._state_machine import TaskStateMachine
+from microos.task._queue.state_machine import TaskStateMachine
 
 if TYPE_CHECKING:
     from microos._node.features import Features

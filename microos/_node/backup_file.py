@@ -29,8 +29,8 @@ from microos.kv._durable.state_machine import DurableNames, DurableStateMachine
 from microos.kv._engines.primaries import TimelineStateMachine
 from microos.raft.entry import SnapshotMark
 from microos.raft.state_machine import StateMachine
-from microos.task._audit import TaskAuditStateMachine
-from microos.task._state_machine import TaskStateMachine
+from microos.task._queue.audit import TaskAuditStateMachine
+from microos.task._queue.state_machine import TaskStateMachine
 
 _ON_EVERY_NODE = (
     ConfigStateMachine,

@@ -37,7 +37,7 @@ async def wait_running(node: Node) -> None:
     `Node.wait_ready` can't wait for the latter, because during a rolling deployment, the previous
     version's schedules stay in force until that version has stopped.
     """
-    from microos.task._cron_ticker import wait_in_force  # It imports trio.
+    from microos.task._schedules.ticker import wait_in_force  # It imports trio.
 
     await node.wait_ready()
     await wait_in_force(node._features.task_inspector, node._features.host.schedules())

@@ -68,7 +68,7 @@ from microos.trace._traces import TraceExporter, Traces
 
 if TYPE_CHECKING:
     from microos._kernel.calls.incoming import IncomingCall
-    from microos.task._worker import TaskWorker
+    from microos.task._workers.worker import TaskWorker
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -45,7 +45,7 @@ from microos.kv._engines.primaries import Primaries, PrimaryCheck
 from microos.router._routing import Routing
 from microos.service._service import Service
 from microos.sync._leader_task import LeaderTask, LeaderTasks
-from microos.task._store import TaskStore
+from microos.task._client.store import TaskStore
 
 if TYPE_CHECKING:
     from microos.db._service import Assignments, ServedDatabase

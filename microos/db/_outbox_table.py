@@ -29,8 +29,8 @@ from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._writer import EventWriter
 from microos.kv._engines.primaries import Primaries, PrimaryCheck
 from microos.sync._leader_task import LeaderTask
-from microos.task._store import TaskStore
-from microos.task._table import RECORD_OVERHEAD
+from microos.task._client.store import TaskStore
+from microos.task._queue.table import RECORD_OVERHEAD
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ Only the queue implements a task's options, so every row moves there as soon as 
 isn't due. In the table, it couldn't overtake anything, and the queue might forget the task that it
 depends on or duplicates. The queue keeps each row's ID as a receipt, so a row that is relayed twice
 has no further effect, whatever has become of its task. That lets a handle relay its own task's rows
-(`task/_outboxes.py`).
+(`task/_client/outboxes.py`).
 
 Tasks share the columns of events, so the indexed `topic` column has to sort them. Each function has
 a *band* of negative topics, and a task's offset within it encodes its priority or due time
@@ -45,12 +45,12 @@ from microos.errors import (
     UnauthorizedError,
     UncertainError,
 )
-from microos.task._commands import ACCEPTED, NO_ROOM, EnqueueTask
+from microos.task._client.outboxes import ROWS_MAX, WaitingTask
+from microos.task._client.store import QuotaUsage, TaskStore
 from microos.task._handle import TIMEOUT
-from microos.task._outboxes import ROWS_MAX, WaitingTask
-from microos.task._record import TaskReference, UnixTime, check_task_name, task_key
-from microos.task._store import QuotaUsage, TaskStore
-from microos.task._table import RECORD_OVERHEAD
+from microos.task._queue.table import RECORD_OVERHEAD
+from microos.task._records.commands import ACCEPTED, NO_ROOM, EnqueueTask
+from microos.task._records.record import TaskReference, UnixTime, check_task_name, task_key
 from microos.task._tasks import enqueue_error
 
 BAND_WIDTH = 1 << 32

@@ -23,9 +23,9 @@ from microos._kernel.execution.portal.proxy import handle_of
 from microos.db._outbox_tasks import OutboxTask, check_relayable, id_prefix, topic_of
 from microos.event._events import Events
 from microos.event._topic_handle import Topic, outbox_record
-from microos.task._commands import EnqueueTask
+from microos.task._client.store import TaskStore
 from microos.task._handle import TaskHandle
-from microos.task._store import TaskStore
+from microos.task._records.commands import EnqueueTask
 from microos.task._tasks import build_request, build_requests
 
 T = TypeVar("T")

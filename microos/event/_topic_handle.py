@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class DelayStore(Protocol):
-    """Keeps delayed events until they are due. `task/_delayed_events.py` implements it."""
+    """Keeps delayed events until they are due. `task/_leader/delayed_events.py` implements it."""
 
     def due_time(self, delay: Duration | None, at: Instant | None) -> float:
         """Return the Unix time at which an event is due, or 0 if it is due immediately."""

@@ -24,7 +24,7 @@ from microos.integrations._frameworks import (
 )
 from microos.integrations._limits_uri import register_limits_storage
 from microos.service._service import Service
-from microos.task._context import TaskContext, task_contexts
+from microos.task._functions.context import TaskContext, task_contexts
 from microos.trace._web import WsgiTracingMiddleware
 
 try:

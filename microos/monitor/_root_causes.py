@@ -22,7 +22,7 @@ from microos.monitor._findings import Finding, format_names
 from microos.monitor._reachability import without_targets
 from microos.monitor._recent_calls import WINDOW_MIN
 from microos.monitor._snapshot import ClusterSnapshot
-from microos.task._record import service_of
+from microos.task._records.record import service_of
 
 ROOT_CHECKS = ("no_leader", "service_down")
 """The checks whose consequences outlast them, because failed calls are counted over a window."""

@@ -56,7 +56,7 @@ from microos.settings import MonitorSettings, SyncSettings
 from microos.sync._ages import LeaseAges
 from microos.sync._lock import Sync
 from microos.sync._messages import LockUsage
-from microos.task._inspector import TaskInspector, TaskReading
+from microos.task._client.inspector import TaskInspector, TaskReading
 
 RECENT_WINDOW = 600.0
 """How far back to look for crashed instances, in seconds."""

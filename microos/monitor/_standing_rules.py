@@ -8,7 +8,7 @@ from microos.discovery._eligibility import CRITICAL, NO_SHARE
 from microos.monitor._findings import Finding, format_names
 from microos.monitor._snapshot import ClusterSnapshot
 from microos.sync._messages import LEADERS
-from microos.task._record import service_of
+from microos.task._records.record import service_of
 
 _CAUSES = {NO_SHARE: "a traffic share of 0", CRITICAL: "a critical health check"}
 

@@ -8,10 +8,10 @@ from microos._base import limits
 from microos.monitor._event_rules import Backlog, is_falling_behind
 from microos.monitor._findings import Finding, FindingLink, format_names, pluralize
 from microos.monitor._snapshot import ClusterSnapshot
-from microos.task._inspector import TaskReading
-from microos.task._record import service_of
-from microos.task._summary import ScheduleStatus, TaskCounts
-from microos.task._table import SHARE_OF_FREE_SPACE
+from microos.task._client.inspector import TaskReading
+from microos.task._queue.table import SHARE_OF_FREE_SPACE
+from microos.task._records.record import service_of
+from microos.task._records.summary import ScheduleStatus, TaskCounts
 
 QUOTA_WARNING = 0.5
 QUOTA_CRITICAL = 0.99

@@ -18,7 +18,7 @@ from microos._contracts.validation import check_contract
 from microos._endpoints.endpoint import Endpoint
 from microos.errors import RejectedError
 from microos.service._service import Service
-from microos.task._function import TaskEndpoint
+from microos.task._functions.function import TaskEndpoint
 
 
 def describe(service: Service) -> ServiceContract:

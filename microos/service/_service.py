@@ -69,9 +69,9 @@ from microos.service._declared_event import DeclaredEvent
 from microos.service._subscriber import SubscriberEndpoint
 from microos.settings import TaskSettings
 from microos.sync._leader_task import LeaderTask
-from microos.task._context import TaskContext, task_contexts
-from microos.task._cron import CronSchedule
-from microos.task._function import TaskEndpoint, TaskOptions, resolve_options, takes_tick
+from microos.task._functions.context import TaskContext, task_contexts
+from microos.task._functions.function import TaskEndpoint, TaskOptions, resolve_options, takes_tick
+from microos.task._schedules.cron import CronSchedule
 
 V = TypeVar("V")
 """The value that a lifespan hook yields."""

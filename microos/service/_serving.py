@@ -99,7 +99,7 @@ from microos.service._current import Call, call_context
 from microos.service._service import Service, task_context_of
 from microos.settings import RpcSettings
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
-from microos.task._context import TaskContext, in_task_context, in_task_thread
+from microos.task._functions.context import TaskContext, in_task_context, in_task_thread
 
 Function = Callable[..., Awaitable[Any]]
 

@@ -42,11 +42,14 @@ from microos.errors import (
 from microos.router._error_classes import restore
 from microos.rpc.failure import frame_to_error, shown_fields
 from microos.rpc.messages import FailureFrame
-from microos.task._celery_message import CeleryMessage, celery_message
-from microos.task._commands import ChangeTask, RescheduleTask, TaskAction
-from microos.task._current import running_attempt
-from microos.task._outboxes import OUTBOX_BACKOFF, superseding
-from microos.task._record import (
+from microos.task._client.outboxes import OUTBOX_BACKOFF, superseding
+from microos.task._client.results import TaskOutcome, TaskResults, outcome_of
+from microos.task._client.store import FoundTask, TaskLookup, TaskStore
+from microos.task._client.submission import due_time, quota_error
+from microos.task._functions.current import running_attempt
+from microos.task._records.celery_message import CeleryMessage, celery_message
+from microos.task._records.commands import ChangeTask, RescheduleTask, TaskAction
+from microos.task._records.record import (
     CANCELLED_DEPENDENCY,
     DECLARED_ERROR,
     FINISHED,
@@ -60,11 +63,8 @@ from microos.task._record import (
     id_of,
     task_key,
 )
-from microos.task._rejections import describe_rejection, holds_rejection
-from microos.task._results import TaskOutcome, TaskResults, outcome_of
-from microos.task._store import FoundTask, TaskLookup, TaskStore
-from microos.task._submission import due_time, quota_error
-from microos.task._untyped import arguments_by_name, decode_untyped
+from microos.task._records.untyped import arguments_by_name, decode_untyped
+from microos.task._sagas.rejections import describe_rejection, holds_rejection
 
 R = TypeVar("R")
 
@@ -476,7 +476,7 @@ def read_celery_message(blocking_handle: Any) -> CeleryMessage | None:
 
 
 def _forbidden_error(action: str, id: str) -> ConflictError:
-    """Return the error for an action that `forbids` in `_sagas.py` has ruled out."""
+    """Return the error for an action that `forbids` in `_queue/sagas.py` has ruled out."""
     if action == "retry":
         problem = "its compensations undo its steps; enqueue a new task, with another ID"
     elif action == "delete":

@@ -3,7 +3,7 @@
     handle = await node.tasks.enqueue(send_mail, order, delay=3600)
 
 A task is stored in the Raft log, whose state machine assigns it to a worker with free capacity
-(`_state_machine.py`). That worker runs it and reports its outcome (`_worker.py`).
+(`_queue/state_machine.py`). That worker runs it and reports its outcome (`_workers/worker.py`).
 """
 
 from __future__ import annotations
@@ -59,27 +59,12 @@ from microos.errors import (
     RejectedError,
     UncertainError,
 )
-from microos.task._commands import (
-    ACCEPTED,
-    ChangeTask,
-    EnqueueTask,
-    TaskAction,
-    TaskVerdicts,
-    Verdict,
-)
-from microos.task._handle import TIMEOUT, TaskHandle
-from microos.task._inspector import ListTasks, SelectTasks, TaskInspector, TaskReading
-from microos.task._record import (
-    FINISHED,
-    TaskReference,
-    TaskState,
-    TaskStatus,
-    check_task_name,
-)
-from microos.task._results import TaskResults
-from microos.task._revoker import TaskRevoker
-from microos.task._store import TaskStore
-from microos.task._submission import (
+from microos.task._celery.revoker import TaskRevoker
+from microos.task._celery.survey import TaskSurveyor
+from microos.task._client.inspector import ListTasks, SelectTasks, TaskInspector, TaskReading
+from microos.task._client.results import TaskResults
+from microos.task._client.store import TaskStore
+from microos.task._client.submission import (
     GeneratedId,
     due_time,
     expiry_time,
@@ -87,8 +72,23 @@ from microos.task._submission import (
     quota_error,
     room_error,
 )
-from microos.task._summary import TasksChangedInBulk
-from microos.task._survey import TaskSurveyor
+from microos.task._handle import TIMEOUT, TaskHandle
+from microos.task._records.commands import (
+    ACCEPTED,
+    ChangeTask,
+    EnqueueTask,
+    TaskAction,
+    TaskVerdicts,
+    Verdict,
+)
+from microos.task._records.record import (
+    FINISHED,
+    TaskReference,
+    TaskState,
+    TaskStatus,
+    check_task_name,
+)
+from microos.task._records.summary import TasksChangedInBulk
 
 P = ParamSpec("P")
 R = TypeVar("R")

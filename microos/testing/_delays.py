@@ -12,10 +12,10 @@ from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.writes.batches import in_batches
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.task._commands import RescheduleTask, SettleDelayedEvents
-from microos.task._record import id_of
-from microos.task._state_machine import TaskStateMachine
-from microos.task._table import key_of
+from microos.task._queue.state_machine import TaskStateMachine
+from microos.task._queue.table import key_of
+from microos.task._records.commands import RescheduleTask, SettleDelayedEvents
+from microos.task._records.record import id_of
 from microos.testing._daemons import TIMEOUT
 from microos.testing._loopback import run_in
 

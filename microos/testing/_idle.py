@@ -21,7 +21,7 @@ from microos.event._activity import ENDPOINT, HandlerActivity
 from microos.event._parts import EventParts
 from microos.event._reader import PageIterator
 from microos.gossip.members import MemberState
-from microos.task._store import no_worker_message
+from microos.task._client.store import no_worker_message
 from microos.testing._daemons import TIMEOUT
 from microos.testing._delays import opened
 from microos.testing._loopback import run_in

@@ -31,7 +31,7 @@ from microos.ring.coordination import FORWARD_AFTER
 from microos.ring.store import FILL_SHARE, TOMBSTONE_SHARE
 from microos.rpc import peer_clock
 from microos.settings._shutdown import grace_period_of
-from microos.task._cron_ticker import CLOCK_CORRECTION
+from microos.task._schedules.ticker import CLOCK_CORRECTION
 
 ROOT = Path(__file__).parents[2]
 GUARANTEES = ROOT / "docs" / "guarantees.md"

@@ -155,33 +155,36 @@ EXEMPT = {
     "_admin/control/tls_socket.py": ("*", "the control client's socket within TLS"),
     "_admin/control/client.py": ("*", "the client side of the control connection"),
     "_hosting/task_process.py": ("*", "a real child process"),
-    "task/_attempt.py": (
+    "task/_workers/attempt.py": (
         "LocalAttempt",
         "a mutex, because a task may run steps in several threads",
     ),
-    "task/_rejections.py": (
+    "task/_sagas/rejections.py": (
         "AttemptRejections _chain",
         "a mutex for steps in several threads; `id` only tests for identity",
     ),
-    "task/_steps.py": (
+    "task/_sagas/steps.py": (
         "AttemptSteps _asyncio_loop",
         "steps run in any of a task's threads and loops",
     ),
-    "task/_function.py": (
+    "task/_functions/function.py": (
         "task_modules on_task_module",
         "only the Django backend and real children add to it",
     ),
-    "task/_importability.py": ("*", "inspects the real process; simulated tasks have no children"),
+    "task/_children/importability.py": (
+        "*",
+        "inspects the real process; simulated tasks have no children",
+    ),
     "_hosting/task_runner.py": ("*", "a real process"),
     "_hosting/companions/runner_user.py": ("*", "a real process"),
     "_kernel/workers/secret_keys.py": ("*", "only real web applications declare a key"),
-    "task/_fork_server.py": ("*", "a real process"),
-    "task/_keeper.py": ("*", "a real process"),
-    "task/_launcher.py": ("*", "real child processes"),
-    "task/_loaded_code.py": ("*", "real files, which matter only to real children"),
-    "task/_main_thread.py": ("*", "a real child process"),
-    "task/_process_pool.py": ("*", "real child processes"),
-    "task/_worker_hooks.py": ("*", "only a real Celery application has hooks"),
+    "task/_children/fork_server.py": ("*", "a real process"),
+    "task/_children/keeper.py": ("*", "a real process"),
+    "task/_children/launcher.py": ("*", "real child processes"),
+    "task/_functions/loaded_code.py": ("*", "real files, which matter only to real children"),
+    "task/_children/main_thread.py": ("*", "a real child process"),
+    "task/_children/process_pool.py": ("*", "real child processes"),
+    "task/_celery/worker_hooks.py": ("*", "only a real Celery application has hooks"),
     "testing/": ("*", "controls real processes and the simulator"),
 }
 

@@ -17,13 +17,13 @@ FIRST_CELL = re.compile(r"(?m)^\| (.+?) \|")
 
 HOMES = {
     "forwarder": "_kernel/consensus/sessions/ _peering/ discovery/_instance.py ring/",
-    "outbox": "db/ event/_topic_handle.py integrations/django/ task/_handle.py task/_outboxes.py "
-    "task/_store.py _admin/operations/db.py monitor/",
+    "outbox": "db/ event/_topic_handle.py integrations/django/ task/_handle.py task/_client/outboxes.py "
+    "task/_client/store.py _admin/operations/db.py monitor/",
     # An entry point in the installed metadata names Celery's module.
     "registration": "_admin/operations/registrations.py discovery/ "
     "integrations/celery/_registration.py",
     # `monitor/` and `microos forget history` use the public name of a timeline.
-    "histor": "_admin/ _node/ config/ discovery/ metrics/ monitor/ task/_lifecycle.py",
+    "histor": "_admin/ _node/ config/ discovery/ metrics/ monitor/ task/_queue/lifecycle.py",
     "slot": "_admin/ kv/ ring/",
 }
 """Words that attract other meanings, and the paths in which they have the glossary's."""

@@ -312,7 +312,7 @@ PRIVATE_ACCESSES = {
     "microos.integrations.celery._carry_over": {"_internal_durable"},
     "microos.integrations.celery._chords": {"_internal_durable"},
     # This one is `weakref.finalize`'s, which has no other way to list the finalizers.
-    "microos.task._fork_server": {"_registry"},
+    "microos.task._children.fork_server": {"_registry"},
 }
 
 

@@ -50,8 +50,8 @@ from microos.errors import ConflictError, MicroosError, RejectedError, Unauthori
 from microos.log._recent import recent
 from microos.rpc.messages import APPLICATION
 from microos.service import Service
-from microos.task._commands import AdvanceSchedule, ScheduleSpec
-from microos.task._state_machine import TaskStateMachine
+from microos.task._queue.state_machine import TaskStateMachine
+from microos.task._records.commands import AdvanceSchedule, ScheduleSpec
 from microos.trace._traces import ids_with_prefix
 from tests.support.scenarios.joining import form_cluster, join_client
 from tests.support.scenarios.policies import SETTINGS

@@ -42,11 +42,11 @@ from microos.ring.epochs import DecommissionOwners
 from microos.ring.ring import ReplicaOwner
 from microos.sync._messages import AcquireLock, CancelAcquire, ForceRelease, ReleaseLock
 from microos.sync._state_machine import LockStateMachine
-from microos.task import _commands as task
-from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
-from microos.task._commands import AdvanceSchedule, ScheduledRun, ScheduleSpec
-from microos.task._record import TaskReference
-from microos.task._state_machine import TaskStateMachine
+from microos.task._queue.audit import AuditTaskAction, TaskAuditStateMachine
+from microos.task._queue.state_machine import TaskStateMachine
+from microos.task._records import commands as task
+from microos.task._records.commands import AdvanceSchedule, ScheduledRun, ScheduleSpec
+from microos.task._records.record import TaskReference
 from tests.support.scenarios.joining import form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster
 
@@ -388,9 +388,9 @@ EXEMPT = {
 @pytest.fixture
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale the limits down along with the states, which would otherwise take minutes to build."""
-    monkeypatch.setattr("microos.task._entry.WORK_MAX", 8 * SMALL)
-    for module in ("_lifecycle", "_outcomes", "_requests"):
-        monkeypatch.setattr(f"microos.task.{module}.RELEASES_MAX", SMALL)
+    monkeypatch.setattr("microos.task._queue.entry.WORK_MAX", 8 * SMALL)
+    for module in ("lifecycle", "outcomes", "requests"):
+        monkeypatch.setattr(f"microos.task._queue.{module}.RELEASES_MAX", SMALL)
     monkeypatch.setattr(limits, "TASK_ID_SEARCH_MAX", SMALL * SMALL)
 
 
@@ -504,7 +504,7 @@ def test_reported_entries_have_a_limit_of_their_own_and_go_with_their_scheduler(
 @pytest.mark.sim
 @pytest.mark.slow
 def test_deferred_deletions_complete(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("microos.task._entry.WORK_MAX", 2)
+    monkeypatch.setattr("microos.task._queue.entry.WORK_MAX", 2)
     job = microos.remote(NAME, returns=None)
 
     async def scenario(cluster: Cluster) -> None:

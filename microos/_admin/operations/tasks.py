@@ -28,7 +28,7 @@ from microos._base.failures.exceptions import MultiStepChange
 from microos._base.security.access import current_identity
 from microos._node.internals import features_of
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError, UncertainError
-from microos.task._summary import ScheduleStatus, TaskCounts, TasksChangedInBulk
+from microos.task._records.summary import ScheduleStatus, TaskCounts, TasksChangedInBulk
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -520,7 +520,7 @@ async def bulk(
         microos task bulk cancel mailer.send_mail queued --yes
         microos task bulk retry django.site.mail failed --function app.tasks.send
     """
-    from microos.task._inspector import ListTasks, SelectTasks
+    from microos.task._client.inspector import ListTasks, SelectTasks
     from microos.task._tasks import STATES_BY_ACTION, change_all
 
     # A rule that denies changing one task must not be bypassed by changing them all.

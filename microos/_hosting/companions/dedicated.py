@@ -28,9 +28,9 @@ from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.detection import declare_server
 from microos.log._handlers import share_log_files
 from microos.log._output import pause_logging, resume_logging
-from microos.task._fork_server import obstacle_to_forking, serve_forks
-from microos.task._loaded_code import remember_code
-from microos.task._main_thread import flush_output
+from microos.task._children.fork_server import obstacle_to_forking, serve_forks
+from microos.task._children.main_thread import flush_output
+from microos.task._functions.loaded_code import remember_code
 
 
 def declare_dedicated_worker(

@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 from microos._hosting.servers import gunicorn
-from microos.task._context import AppOrigin
+from microos.task._functions.context import AppOrigin
 
 FACTORY_CALLERS = (gunicorn.FACTORY_CALLER, "flask.cli")
 """The modules that call an application's factory, with the variables `args` and `kwargs`."""

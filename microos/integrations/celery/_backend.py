@@ -36,7 +36,7 @@ from microos.integrations.celery._cluster import (
     with_node,
 )
 from microos.ring.entry import CELERY_RESULTS
-from microos.task._current import running_attempt
+from microos.task._functions.current import running_attempt
 
 POLL_INTERVAL = 0.005
 """The first pause of a caller that waits for a result. Later ones are a tenth of its wait."""

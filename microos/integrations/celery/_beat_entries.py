@@ -28,10 +28,10 @@ from microos.errors import RejectedError
 from microos.integrations.celery._beat_identity import SCHEDULER_PREFIX, SERVICE, Identity, queue_of
 from microos.integrations.celery._cluster import logger
 from microos.integrations.celery._routing import DEFAULT_QUEUE, as_word, function_name, usable_name
-from microos.task._commands import ReportedEntry
-from microos.task._inspector import TaskInspector
-from microos.task._record import FINISHED, TIME_MAX
-from microos.task._summary import ScheduleStatus
+from microos.task._client.inspector import TaskInspector
+from microos.task._records.commands import ReportedEntry
+from microos.task._records.record import FINISHED, TIME_MAX
+from microos.task._records.summary import ScheduleStatus
 
 T = TypeVar("T")
 

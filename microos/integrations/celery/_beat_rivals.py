@@ -22,7 +22,7 @@ from microos.integrations.celery._beat_identity import SERVICE, Identity
 from microos.integrations.celery._cluster import logger
 from microos.integrations.celery._routing import DEFAULT_QUEUE, function_name
 from microos.service._service import Service
-from microos.task._schedules import SCHEDULER_LABEL
+from microos.task._queue.schedules import SCHEDULER_LABEL
 
 CHECK_INTERVAL = 15.0
 

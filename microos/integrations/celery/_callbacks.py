@@ -24,7 +24,7 @@ from celery.signals import task_failure
 from microos._base.python.internals import read_internal
 from microos.integrations.celery._child import exiting_like_a_child, is_child
 from microos.integrations.celery._cluster import STARTED, logger
-from microos.task._current import RunningAttempt
+from microos.task._functions.current import RunningAttempt
 
 TIMED_OUT, INTERRUPTED = "failed", "interrupted"
 """With `crashed`, the outcomes that lead to a report. No other failure gets another attempt."""

@@ -25,8 +25,8 @@ from microos._base.telemetry.tracebacks import print_traceback
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos._kernel.membership.starvation import SUSPENSION_MIN
 from microos.integrations.celery._worker import worker_of
-from microos.task._current import running_attempt
-from microos.task._main_thread import flush_output
+from microos.task._children.main_thread import flush_output
+from microos.task._functions.current import running_attempt
 
 SOFT_LIMIT_SIGNAL = signal.SIGVTALRM
 """Celery uses SIGUSR1, but that is sent to all processes of a server to reopen their logs."""

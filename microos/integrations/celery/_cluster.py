@@ -21,7 +21,7 @@ from microos.errors import SettingsError, UnavailableError, UncertainError
 from microos.integrations._buckets import run_with_node
 from microos.integrations._frameworks import default_to
 from microos.settings import Settings
-from microos.task._current import running_attempt
+from microos.task._functions.current import running_attempt
 
 T = TypeVar("T")
 

@@ -70,10 +70,10 @@ from microos.integrations.celery._cluster import (
 )
 from microos.integrations.celery._routing import id_with_suffix, require_own_task
 from microos.integrations.celery._stored import remove_arguments
-from microos.task._current import RunningAttempt, running_attempt
-from microos.task._function import TaskOptions
-from microos.task._revoked_ids import digest_of
-from microos.task._submission import GeneratedId
+from microos.task._client.submission import GeneratedId
+from microos.task._functions.current import RunningAttempt, running_attempt
+from microos.task._functions.function import TaskOptions
+from microos.task._queue.revoked_ids import digest_of
 
 RUNS_MAX = 5
 """How many times a task may time out, lose its child, or be interrupted, before we give up on it.

@@ -18,7 +18,7 @@ from kombu.utils import json
 
 from microos.integrations.celery._cluster import bridged_apps
 from microos.integrations.celery._stored import stored_messages
-from microos.task._survey import Survey, surveyor_of
+from microos.task._celery.survey import Survey, surveyor_of
 
 COMMANDS = ("ping", "active", "scheduled", "reserved", "registered", "active_queues", "stats")
 

@@ -13,7 +13,7 @@ from celery import signals
 from celery.app import trace
 
 from microos.integrations.celery._stored import remove_arguments
-from microos.task._current import running_attempt
+from microos.task._functions.current import running_attempt
 
 TRACE_LOGGERS = tuple(map(logging.getLogger, ("celery.app.trace", "celery.app", "celery")))
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from microos.integrations.celery._cluster import with_node
 from microos.integrations.celery._routing import function_name
-from microos.task._record import WAITING
-from microos.task._survey import MessageBacklog, surveyor_of
+from microos.task._celery.survey import MessageBacklog, surveyor_of
+from microos.task._records.record import WAITING
 
 
 def length_of(queue: str) -> int:

@@ -1,4 +1,4 @@
-"""Carries out `revoke`. One commit keeps the tasks from starting (`task/_revoked_ids.py`).
+"""Carries out `revoke`. One commit keeps the tasks from starting (`task/_queue/revoked_ids.py`).
 
 The state `REVOKED` is stored only after that commit, and after any termination. So a sender that
 dies halfway leaves it on no task that will start, and on none that has yet to be terminated.
@@ -15,8 +15,8 @@ from microos._base import limits
 from microos.errors import LimitError, RejectedError
 from microos.integrations.celery._cluster import bridged_apps, with_node
 from microos.integrations.celery._routing import SERVICE, id_stem
-from microos.task._revoked_ids import digest_of
-from microos.task._revoker import revoker_of
+from microos.task._celery.revoker import revoker_of
+from microos.task._queue.revoked_ids import digest_of
 
 WAITING_STATES = (states.PENDING, states.RETRY)
 

@@ -21,7 +21,7 @@ from typing import Any
 from celery.exceptions import NotRegistered
 
 from microos._base import limits
-from microos.task._record import check_task_name
+from microos.task._records.record import check_task_name
 
 SERVICE = "celery"
 

@@ -38,7 +38,7 @@ from microos.integrations.celery._priorities import task_priority
 from microos.integrations.celery._routing import configured_queues, function_name, id_with_suffix
 from microos.integrations.celery._stored import keep_hidden_in_retry, stored_message
 from microos.integrations.celery._worker import WorkerStandIn
-from microos.task._submission import GeneratedId
+from microos.task._client.submission import GeneratedId
 
 BEAT = "celery.apps.beat"
 

@@ -17,7 +17,7 @@ from kombu.utils import json
 from microos._kernel.execution.current_node import lazy_substitutes
 from microos.integrations.celery._carry_over import carry_over
 from microos.integrations.celery._cluster import URL, is_starting_for_tasks, logger
-from microos.task._worker_hooks import WorkerSnapshot
+from microos.task._celery.worker_hooks import WorkerSnapshot
 
 POOLS = {
     "prefork": "celery.concurrency.prefork:TaskPool",

@@ -32,7 +32,7 @@ from microos.integrations._frameworks import open_if_available, process_node, pu
 from microos.integrations.django._connections import disconnect
 from microos.integrations.django._node import calling_object, close_node, is_called_by, project_node
 from microos.integrations.django._project import project_options
-from microos.task._loaded_code import remember_code
+from microos.task._functions.loaded_code import remember_code
 from microos.trace._web import (
     METHODS,
     Message,

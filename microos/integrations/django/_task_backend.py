@@ -43,15 +43,15 @@ from microos.integrations.django import _project, _testing
 from microos.integrations.django._outbox import project_outbox
 from microos.integrations.django._transactions import on_commit_of_all, open_transactions
 from microos.service._service import Service
-from microos.task._current import current_task
-from microos.task._function import (
+from microos.task._functions.current import current_task
+from microos.task._functions.function import (
     TaskOptions,
     add_task_module,
     fingerprint_of,
     is_attempt_strict,
     task_modules,
 )
-from microos.task._record import TaskDetails, service_of
+from microos.task._records.record import TaskDetails, service_of
 from microos.task._tasks import wrapping_stub
 
 if django.VERSION >= (6, 0):

@@ -21,9 +21,9 @@ from microos._base.failures.exceptions import ORIGIN
 from microos.errors import RejectedError
 from microos.integrations._frameworks import logger
 from microos.settings import Settings
-from microos.task._current import CurrentTask, running_attempt
+from microos.task._functions.current import CurrentTask, running_attempt
 from microos.task._handle import TaskHandle
-from microos.task._record import FINISHED, WAITING
+from microos.task._records.record import FINISHED, WAITING
 from microos.task._tasks import Tasks
 
 POLL_INTERVAL = 0.005

@@ -30,7 +30,7 @@ from microos.integrations.django._outbox import project_outbox
 from microos.integrations.django._project import APP, outbox_alias, project_options
 from microos.integrations.django._signing import secret_keys
 from microos.integrations.django._testing import watch_connections
-from microos.task._cron import CronSchedule
+from microos.task._schedules.cron import CronSchedule
 from microos.trace._instrumentation import instrument
 
 MIDDLEWARE = f"{APP}._middleware.NodeMiddleware"

@@ -1238,7 +1238,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="runs-a-cancelled-task",
         breaks="Cancelling a task that is queued or delayed reports success, but has no effect.",
-        module="microos.task._requests",
+        module="microos.task._queue.requests",
         text='        self._lifecycle.finish(key, task, "cancelled", "", "cancelled")\n',
         replacement=(
             '        if task.state != "running":\n'
@@ -1252,7 +1252,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="lets-a-cancelled-attempt-run-on",
         breaks="A worker ignores the cancellation of a task that is running.",
-        module="microos.task._worker",
+        module="microos.task._workers.worker",
         text='state.attempts[assignment.fence].stop("the task was cancelled")',
         replacement="pass",
         scenario="tasks",
@@ -1261,7 +1261,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="releases-tasks-early",
         breaks="One due task takes those of the next second with it.",
-        module="microos.task._table",
+        module="microos.task._queue.table",
         text="        if time_of(entry) > time:\n",
         replacement="        if time_of(entry) > time + 1:\n",
         scenario="tasks",
@@ -1271,7 +1271,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="leaves-tasks-beside-idle-workers",
         breaks="A command assigns only one task of each function, however much capacity is free.",
-        module="microos.task._assigner",
+        module="microos.task._queue.assigner",
         text="heapreplace(order, (scheduling[name].last_fence, queue))",
         replacement="heappop(order)",
         scenario="tasks",
@@ -1280,7 +1280,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="assigns-tasks-to-a-suspected-worker",
         breaks="A worker that gossip considers down keeps receiving tasks.",
-        module="microos.task._worker_table",
+        module="microos.task._queue.worker_table",
         text="return not self.state.workers[session].is_suspected",
         replacement="return True",
         scenario="tasks",
@@ -1289,7 +1289,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="applies-a-cluster-wide-limit-to-each-worker",
         breaks="`global_concurrency` is ignored.",
-        module="microos.task._worker_table",
+        module="microos.task._queue.worker_table",
         text="self._running[name] >= function.global_concurrency",
         replacement="False",
         scenario="tasks",
@@ -1298,7 +1298,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="lets-an-idle-function-save-up-its-rate",
         breaks="After a quiet period, a function's tasks start in a burst.",
-        module="microos.task._worker_table",
+        module="microos.task._queue.worker_table",
         text="max(scheduling.rate_time, now) + 1 / rate",
         replacement="scheduling.rate_time + 1 / rate",
         scenario="tasks",
@@ -1307,7 +1307,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="unblocks-a-task-after-its-first-dependency",
         breaks="A task runs as soon as one of its dependencies has succeeded.",
-        module="microos.task._dependencies",
+        module="microos.task._queue.dependencies",
         text="            if not unmet:\n",
         replacement="            if True:\n",
         scenario="tasks",
@@ -1316,7 +1316,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="stores-a-step-of-an-earlier-attempt",
         breaks="The fencing number of a step is ignored.",
-        module="microos.task._table",
+        module="microos.task._queue.table",
         text="return task if task.fence == fence else None",
         replacement="return task",
         scenario="sagas",
@@ -1325,7 +1325,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="stores-a-step-of-a-cancelled-attempt",
         breaks="An attempt can still store steps and compensations after it has been cancelled.",
-        module="microos.task._table",
+        module="microos.task._queue.table",
         text=' or task.state != "running"',
         replacement="",
         scenario="sagas",
@@ -1334,7 +1334,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="runs-a-stored-step-again",
         breaks="An attempt ignores the results of earlier ones.",
-        module="microos.task._steps",
+        module="microos.task._sagas.steps",
         text="if name in self._assignment.steps:",
         replacement="if False:",
         scenario="sagas",
@@ -1343,7 +1343,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="compensates-beside-a-cancelled-attempt",
         breaks="Compensations are released while the cancelled attempt is still running.",
-        module="microos.task._sagas",
+        module="microos.task._queue.sagas",
         text="attempt.compensations = due_compensations",
         replacement="self.release_compensations(due_compensations)",
         scenario="sagas",
@@ -1352,7 +1352,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="releases-the-oldest-compensation-first",
         breaks="The first compensation is released instead of the last.",
-        module="microos.task._sagas",
+        module="microos.task._queue.sagas",
         text="keys.append(task.compensations[-1].key)",
         replacement="keys.append(task.compensations[0].key)",
         scenario="sagas",
@@ -1361,7 +1361,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="forgets-the-compensations-of-a-cancelled-attempt",
         breaks="The end of a cancelled attempt releases nothing.",
-        module="microos.task._outcomes",
+        module="microos.task._queue.outcomes",
         text="self._sagas.release_compensations(attempt.compensations)",
         replacement="pass",
         scenario="sagas",
@@ -1370,7 +1370,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="retries-a-compensated-task",
         breaks="A task can be retried although its steps have been undone.",
-        module="microos.task._sagas",
+        module="microos.task._queue.sagas",
         text="return task.compensations_triggered",
         replacement="return False",
         scenario="sagas",
@@ -1379,7 +1379,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="compensates-a-task-that-has-succeeded",
         breaks="Success releases the compensations instead of deleting them.",
-        module="microos.task._sagas",
+        module="microos.task._queue.sagas",
         text="discarded = self._discard_compensations(task)",
         replacement="due_compensations += tuple(each.key for each in task.compensations[-1:])",
         scenario="sagas",
@@ -1388,7 +1388,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="reports-a-failure-that-was-retried",
         breaks="A member that lags behind reports a failure although the task has been retried.",
-        module="microos.task._results",
+        module="microos.task._client.results",
         text=' and task.state == "succeeded"',
         replacement="",
         scenario="tests/unit/task/test_round_trips.py::"
@@ -1398,7 +1398,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="reports-the-result-of-a-reused-id",
         breaks="A member that lags behind reports the result of an earlier task with the same ID.",
-        module="microos.task._results",
+        module="microos.task._client.results",
         text="wanted.is_original and ",
         replacement="",
         scenario="tests/unit/task/test_round_trips.py::"
@@ -1407,7 +1407,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="shows-a-worker-an-older-state",
         breaks="A member that lags behind offers a worker an attempt that is already over.",
-        module="microos.task._assignments",
+        module="microos.task._client.assignments",
         text="0 < request.position <= self._applied()",
         replacement="0 < request.position",
         scenario="tests/unit/task/test_round_trips.py::"
@@ -1416,7 +1416,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="runs-a-task-that-it-should-hand-back",
         breaks="A task that has waited too long for a child starts without one being free.",
-        module="microos.task._permits",
+        module="microos.task._workers.permits",
         text="return request.is_granted",
         replacement="return True",
         scenario="tests/unit/task/test_prefetching.py::"
@@ -1425,7 +1425,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="keeps-tasks-behind-a-slow-one",
         breaks="Tasks that were prefetched wait for a stuck worker while another is free.",
-        module="microos.task._permits",
+        module="microos.task._workers.permits",
         text="timeout(WAIT_MAX)",
         replacement="timeout(1000)",
         scenario="tests/unit/task/test_prefetching.py::"
@@ -1434,7 +1434,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="drops-a-rejected-outcome",
         breaks="A worker gives up on the outcomes in a rejected command.",
-        module="microos.task._reporter",
+        module="microos.task._workers.reporter",
         text="retries.start_soon(self._commit_alone, report)",
         replacement="report.on_done()",
         scenario="tests/unit/task/test_round_trips.py::"

@@ -33,11 +33,11 @@ from microos.ring.placement import digest
 from microos.ring.ring import ReplicaOwner, RingMember
 from microos.sync import _messages as locks
 from microos.sync._state_machine import LockStateMachine
-from microos.task import _state_machine as tasks
-from microos.task._audit import AuditTaskAction, TaskAuditStateMachine
-from microos.task._commands import AttemptOutcome, FinishAttempt, TaskBatch, TaskOperation
-from microos.task._commands import Command as TaskCommand
-from microos.task._record import TIME_MAX, TaskReference, id_of
+from microos.task._queue import state_machine as tasks
+from microos.task._queue.audit import AuditTaskAction, TaskAuditStateMachine
+from microos.task._records.commands import AttemptOutcome, FinishAttempt, TaskBatch, TaskOperation
+from microos.task._records.commands import Command as TaskCommand
+from microos.task._records.record import TIME_MAX, TaskReference, id_of
 from tests.support.simulator.fuzzer import MessageFuzzer
 
 COMMANDS: dict[int, Any] = {

@@ -309,7 +309,7 @@ class TestWithOneChild:
     ) -> None:
         id = f"half-{commits}"
         site.script(f"""
-            from microos.task._store import TaskStore
+            from microos.task._client.store import TaskStore
 
             send(early, "hang once", {id!r})
             wait_until(lambda: {id!r} in open("journal").read())

@@ -379,7 +379,7 @@ def test_neither_a_length_nor_a_purge_makes_a_request_for_each_task(tmp_path: Pa
     with running_site(tmp_path, TASKS) as site:
         code = """
             from microos._kernel.consensus.ask_member.queries import MemberQuery
-            from microos.task._store import TaskStore
+            from microos.task._client.store import TaskStore
 
             calls = []
             def counting(method):

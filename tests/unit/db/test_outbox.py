@@ -53,7 +53,7 @@ from microos.errors import (
 )
 from microos.service import Service
 from microos.settings import TaskSettings
-from microos.task._store import TaskStore
+from microos.task._client.store import TaskStore
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.servers.databases import Server, running
 from tests.support.simulator.scenario import Cluster, run_cluster

@@ -13,7 +13,7 @@ import microos.testing
 from microos import LimitError, Service, Settings
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.task._commands import ReportedEntry
+from microos.task._records.commands import ReportedEntry
 from tests.support.log_events import is_logged
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.scenarios.tasks import mailer, on_machine, send
@@ -58,7 +58,7 @@ def test_waiting_tasks_are_a_backlog_but_running_ones_are_not() -> None:
 def test_a_failed_task_is_reported_until_it_has_been_dealt_with(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("microos.task._outcomes.REVIEW_INTERVAL", 8.0)
+    monkeypatch.setattr("microos.task._queue.outcomes.REVIEW_INTERVAL", 8.0)
     service, errors = Service("mailer"), [KeyError(), KeyError()]
 
     @service.task(attempts=1)
@@ -148,7 +148,9 @@ def test_a_schedule_that_a_corrected_clock_has_paused_and_a_shrunken_window_are_
                 await (await cluster[0].tasks.enqueue(digest, id=f"d-{number}")).result()
         assert "task_quota task.remembered_ids" in await found(cluster[0])
 
-        with patch("microos.task._table.ID_MEMORY_MIN", 10.0):  # This saves simulating an hour.
+        with patch(
+            "microos.task._queue.table.ID_MEMORY_MIN", 10.0
+        ):  # This saves simulating an hour.
             await cluster.sleep(15.0)
             for number in range(30, 35):
                 await (await cluster[0].tasks.enqueue(digest, id=f"d-{number}")).result()

@@ -76,7 +76,7 @@ UNTIL_NEXT_USE = {
     "WorkerTable.state",  # The next worker to leave prunes the functions of those before it.
     "_ArchiveWrite.requests",
     "microos._kernel.membership.driver.GossipDriver._save_member_file",
-    "microos.task._reporter.OutcomeReporter.run",
+    "microos.task._workers.reporter.OutcomeReporter.run",
 }
 """The attributes and tasks that keep their latest value, or are pruned whenever they grow."""
 

@@ -7,7 +7,8 @@ from typing import Any
 from microos._base import limits
 from microos._base.types import Index, SessionId, Term
 from microos.raft.entry import CommandStamp
-from microos.task._commands import (
+from microos.task._queue.state_machine import TaskStateMachine
+from microos.task._records.commands import (
     AdvanceTasks,
     AttemptOutcome,
     Command,
@@ -19,8 +20,7 @@ from microos.task._commands import (
     TaskLimits,
     TaskOperation,
 )
-from microos.task._record import TaskRecord, TaskReference, id_of, task_key
-from microos.task._state_machine import TaskStateMachine
+from microos.task._records.record import TaskRecord, TaskReference, id_of, task_key
 
 NAME = "mailer.send"
 TTL = 100.0

@@ -11,10 +11,10 @@ import trio
 
 import microos
 from microos import MicroosError, Service
-from microos.task._commands import RecordCheckpoint
-from microos.task._current import running_attempt
-from microos.task._revoked_ids import digest_of
-from microos.task._revoker import revoker_of
+from microos.task._celery.revoker import revoker_of
+from microos.task._functions.current import running_attempt
+from microos.task._queue.revoked_ids import digest_of
+from microos.task._records.commands import RecordCheckpoint
 from tests.support.quorum_recovery import recover
 from tests.support.simulator.scenario import Cluster, run_cluster
 

@@ -170,7 +170,7 @@ def test_a_cancelled_task_gets_only_a_moment_to_clean_up(tmp_path: Path) -> None
 def test_a_function_that_has_returned_succeeds_even_if_its_child_is_then_killed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("microos.task._process_pool.ENCODING_TIMEOUT", 0.1)
+    monkeypatch.setattr("microos.task._children.process_pool.ENCODING_TIMEOUT", 0.1)
     with worker() as node:
         handle = node.tasks.enqueue(jobs.return_to_slow_middleware)
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from microos.task._cron import CronExpression, CronSchedule
+from microos.task._schedules.cron import CronExpression, CronSchedule
 
 TRANSITIONS = [
     ("Europe/Berlin", "2025-03-30T01:00Z"),

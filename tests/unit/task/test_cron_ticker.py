@@ -12,12 +12,12 @@ from unittest.mock import Mock
 import pytest
 
 from microos import Service, Settings
-from microos.task._commands import ScheduleSpec
-from microos.task._cron_ticker import _Ticker
-from microos.task._record import id_of
-from microos.task._schedules import ScheduleRecord
-from microos.task._summary import ScheduleStatus
-from microos.task._table import TaskTable
+from microos.task._queue.schedules import ScheduleRecord
+from microos.task._queue.table import TaskTable
+from microos.task._records.commands import ScheduleSpec
+from microos.task._records.record import id_of
+from microos.task._records.summary import ScheduleStatus
+from microos.task._schedules.ticker import _Ticker
 from tests.support.log_events import is_logged
 from tests.support.simulator.scenario import Cluster, run_cluster
 

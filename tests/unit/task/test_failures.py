@@ -13,7 +13,9 @@ from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._kernel.consensus.retention import ClockReading
 from microos.event._record import EventRecord
-from microos.task._commands import (
+from microos.task._queue.schedules import WAITING_RUNS_MAX
+from microos.task._queue.table import FAILED_RUNS_MAX, ID_MEMORY_MIN
+from microos.task._records.commands import (
     AddCompensation,
     AdvanceSchedule,
     ChangeTask,
@@ -27,9 +29,7 @@ from microos.task._commands import (
     TaskLimits,
     TaskVerdicts,
 )
-from microos.task._record import CompensatedTask, event_key, id_of
-from microos.task._schedules import WAITING_RUNS_MAX
-from microos.task._table import FAILED_RUNS_MAX, ID_MEMORY_MIN
+from microos.task._records.record import CompensatedTask, event_key, id_of
 from microos.task._tasks import check_call, enqueue_error
 from tests.support.simulator.decorator import seeded_cluster
 from tests.support.simulator.scenario import Cluster, run_cluster

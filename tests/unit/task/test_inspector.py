@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from microos.task._inspector import TaskInspector, TaskReading
-from microos.task._summary import TaskCounts
+from microos.task._client.inspector import TaskInspector, TaskReading
+from microos.task._records.summary import TaskCounts
 
 
 async def test_a_summary_names_only_the_functions_that_the_caller_may_read() -> None:

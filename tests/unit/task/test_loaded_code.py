@@ -8,7 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from microos.task._loaded_code import CodeChanged, loaded_code, only_importing, remember_code
+from microos.task._functions.loaded_code import (
+    CodeChanged,
+    loaded_code,
+    only_importing,
+    remember_code,
+)
 
 NAME = "released_module"
 

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from microos.discovery._eligibility import Standing
-from microos.task import _lifecycle
-from microos.task._commands import AdvanceTasks, ChangeTask, FunctionSpec, PauseWorker
-from microos.task._record import TaskRecord, decode_task, encode_task
+from microos.task._queue import lifecycle as _lifecycle
+from microos.task._records.commands import AdvanceTasks, ChangeTask, FunctionSpec, PauseWorker
+from microos.task._records.record import TaskRecord, decode_task, encode_task
 from tests.unit.task.driver import NAME, Driver
 
 ids = map(str, count())

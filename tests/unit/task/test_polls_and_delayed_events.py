@@ -10,7 +10,7 @@ import trio
 from microos import Event, Service
 from microos._base.encoding.codec import encode
 from microos.event._record import EventRecord
-from microos.task._commands import DelayEvent
+from microos.task._records.commands import DelayEvent
 from tests.support.scenarios.tasks import mailer, on_machine, send
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.spans import trace_id_of

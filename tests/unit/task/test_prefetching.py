@@ -13,11 +13,11 @@ from microos import Service
 from microos._node.internals import features_of
 from microos.discovery._eligibility import Standing
 from microos.task import TaskHandle
-from microos.task._assignments import Assignment
-from microos.task._attempt import AttemptEnd
-from microos.task._commands import AttemptOutcome, FinishAttempt, FunctionSpec
-from microos.task._function import BoundTask, _only_in_child
-from microos.task._worker import TaskWorker
+from microos.task._client.assignments import Assignment
+from microos.task._functions.function import BoundTask, _only_in_child
+from microos.task._records.commands import AttemptOutcome, FinishAttempt, FunctionSpec
+from microos.task._workers.attempt import AttemptEnd
+from microos.task._workers.worker import TaskWorker
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.unit.task.driver import NAME, Driver
 

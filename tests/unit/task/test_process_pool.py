@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from microos.task import _process_pool
-from microos.task._child_messages import ChildOpened, ChildSetup
-from microos.task._process_pool import ProcessPool
+from microos.task._children import process_pool as _process_pool
+from microos.task._children.messages import ChildOpened, ChildSetup
+from microos.task._children.process_pool import ProcessPool
 
 PATIENCE = 20.0
 BOOTS: Any = (7,)
@@ -20,7 +20,7 @@ BOOTS: Any = (7,)
 
 KEEPER = """
 import os, subprocess, sys, time
-from microos.task._keeper import fork_under_keeper
+from microos.task._children.keeper import fork_under_keeper
 fork_under_keeper(int(sys.argv[1]))
 subprocess.Popen(["sleep", "60"], process_group=0)
 subprocess.run("sleep 60 &", shell=True, start_new_session=True)

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from microos.errors import MicroosError
-from microos.task._commands import AttemptOutcome, FinishAttempt
-from microos.task._reporter import LINGER_MAX, OutcomeReport, OutcomeReporter
+from microos.task._records.commands import AttemptOutcome, FinishAttempt
+from microos.task._workers.reporter import LINGER_MAX, OutcomeReport, OutcomeReporter
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim

@@ -10,10 +10,10 @@ import trio
 
 import microos
 from microos import LimitError, RejectedError, Service
-from microos.task._assignments import AssignmentFeed, PollAssignments
-from microos.task._commands import FinishAttempt
-from microos.task._state_machine import TaskStateMachine
-from microos.task._store import TaskStore
+from microos.task._client.assignments import AssignmentFeed, PollAssignments
+from microos.task._client.store import TaskStore
+from microos.task._queue.state_machine import TaskStateMachine
+from microos.task._records.commands import FinishAttempt
 from microos.testing._sim.network import FaultProfile
 from microos.testing._sim.simulation import MILLISECOND
 from tests.support.log_events import is_logged

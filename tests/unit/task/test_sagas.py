@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos._base import limits
-from microos.task._commands import (
+from microos.task._records.commands import (
     AddCompensation,
     AttemptOutcome,
     ChangeTask,

@@ -12,7 +12,10 @@ from microos._base.encoding.codec import Decoder, encode, encode_in_order
 from microos._kernel.consensus.retention import ClockReading
 from microos.discovery._eligibility import Standing
 from microos.event._record import EventRecord
-from microos.task._commands import (
+from microos.task._queue.finished_ids import FinishedIds, FinishedIdsState
+from microos.task._queue.lifecycle import RELEASES_MAX
+from microos.task._queue.schedules import DAY
+from microos.task._records.commands import (
     AddCompensation,
     AdvanceSchedule,
     AdvanceTasks,
@@ -38,10 +41,7 @@ from microos.task._commands import (
     TerminateTask,
     UpdateAttempt,
 )
-from microos.task._finished_ids import FinishedIds, FinishedIdsState
-from microos.task._lifecycle import RELEASES_MAX
-from microos.task._record import TaskReference, event_key, id_of, task_key
-from microos.task._schedules import DAY
+from microos.task._records.record import TaskReference, event_key, id_of, task_key
 from tests.unit.task.driver import NAME, TTL, Driver
 
 SPEC = ScheduleSpec("* * * * *", "UTC", "allow", 10.0)
@@ -121,7 +121,7 @@ def test_a_queue_that_uses_up_the_budget_keeps_its_turn(
 ) -> None:
     functions = fill_shared_queue(driver, "a", 30, tasks=2)
     functions += fill_shared_queue(driver, "b", 1, tasks=20)
-    monkeypatch.setattr("microos.task._entry.WORK_MAX", 200)
+    monkeypatch.setattr("microos.task._queue.entry.WORK_MAX", 200)
     driver.register(1, *functions, processes=1)
 
     order = ""

@@ -15,7 +15,7 @@ import microos
 from microos import Service, Settings, testing
 from microos._base.security.keyring import format_key
 from microos._base.values.secrets import MASK
-from microos.task._progress import decode_progress, encode_progress
+from microos.task._records.progress import decode_progress, encode_progress
 from tests.support.seeds import current_seed
 from tests.support.simulator.scenario import Cluster, run_cluster
 

@@ -39,8 +39,8 @@ from microos.settings import GossipSettings
 from microos.sync._messages import LockGranted, LockLost
 from microos.sync._state_machine import NUMBER as SYNC
 from microos.sync._state_machine import LockStateMachine
-from microos.task._audit import TaskAuditStateMachine
-from microos.task._state_machine import TaskStateMachine
+from microos.task._queue.audit import TaskAuditStateMachine
+from microos.task._queue.state_machine import TaskStateMachine
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import Simulation
 from tests.support.simulator.checkers.auth import AuthChecker

@@ -19,10 +19,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from microos.raft.composite import ApplyResult, CompositeStateMachine
-from microos.task._entry import TasksChanged
-from microos.task._record import TaskRecord, task_key
-from microos.task._rejections import holds_rejection
-from microos.task._state_machine import TaskStateMachine
+from microos.task._queue.entry import TasksChanged
+from microos.task._queue.state_machine import TaskStateMachine
+from microos.task._records.record import TaskRecord, task_key
+from microos.task._sagas.rejections import holds_rejection
 from microos.testing._sim.simulation import Simulation
 
 SAGA = "shop.saga"

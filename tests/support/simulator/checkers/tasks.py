@@ -29,12 +29,12 @@ from typing import Any, NamedTuple
 from microos._base.types import SessionId
 from microos._kernel.consensus.retention import TERM_GAP
 from microos.raft.composite import ApplyResult, CompositeStateMachine
-from microos.task._current import running_attempt
-from microos.task._entry import TasksChanged
-from microos.task._placement import EJECTION_MARGIN
-from microos.task._record import FINISHED, Declines, TaskRecord, id_of, task_key
-from microos.task._state_machine import TaskStateMachine
-from microos.task._worker_table import OutlierStats
+from microos.task._functions.current import running_attempt
+from microos.task._queue.entry import TasksChanged
+from microos.task._queue.placement import EJECTION_MARGIN
+from microos.task._queue.state_machine import TaskStateMachine
+from microos.task._queue.worker_table import OutlierStats
+from microos.task._records.record import FINISHED, Declines, TaskRecord, id_of, task_key
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.support.simulator.checkers.events import EventChecker
 

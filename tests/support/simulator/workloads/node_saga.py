@@ -16,9 +16,9 @@ from microos._endpoints.remote import remote
 from microos._node.node import Node
 from microos.errors import MicroosError, RejectedError
 from microos.service._service import Service
-from microos.task._attempt import LocalAttempt
-from microos.task._commands import RecordStep
-from microos.task._current import current_task, running_attempt
+from microos.task._functions.current import current_task, running_attempt
+from microos.task._records.commands import RecordStep
+from microos.task._workers.attempt import LocalAttempt
 from microos.testing._sim.simulation import SECOND, exponential
 from tests.support.simulator.application import ApplicationProcess
 from tests.support.simulator.checkers.sagas import OPTIONAL_STEPS, SAGA, SagaChecker, signature

@@ -57,7 +57,7 @@ function formatProgress({ state, progress, progress_message, progress_data }) {
   return `${Math.round(100 * progress)}% ${progress_message} ${data}`;
 }
 
-// This mirrors `forbids` in microos/task/_sagas.py.
+// This mirrors `forbids` in microos/task/_queue/sagas.py.
 function actionsFor({ state, compensations_triggered, compensates_id }) {
   if (compensates_id && state === "blocked") return [];
   if (!FINISHED.includes(state)) return compensates_id ? ["cancel"] : ["cancel", "delete"];

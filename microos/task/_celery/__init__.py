@@ -1,0 +1,1 @@
+"""What `integrations/celery/` needs from the queue and its workers. Nothing here imports Celery."""

@@ -1,0 +1,1 @@
+"""How any node submits to the queue, reads it and waits for it. Start with `store.py`."""

@@ -1,0 +1,1 @@
+"""The records, commands and summaries of tasks, and decoding the values in them."""

@@ -1,0 +1,1 @@
+"""A running task's steps and compensations, which `task/_queue/sagas.py` stores and releases."""
