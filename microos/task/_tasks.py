@@ -31,14 +31,11 @@ from microos._base.failures.excerpts import quoted
 from microos._base.ordered_set import OrderedSet
 from microos._base.python.arguments import require_bool, require_count, require_seconds, require_str
 from microos._base.security.access import RESERVED_PREFIXES, actor
-from microos._base.values.secrets import UNKNOWN_SECRET, add_marker, without_marker
 from microos._base.values.times import Duration, Instant
-from microos._endpoints.endpoint import Endpoint, TypedContract
+from microos._endpoints.endpoint import TypedContract
 from microos._endpoints.remote import (
     DECLARATION,
-    CrossingTaskError,
     OptionTypes,
-    reject_coroutine,
     remote,
     take_options,
 )
@@ -61,6 +58,7 @@ from microos.errors import (
 )
 from microos.task._celery.revoker import TaskRevoker
 from microos.task._celery.survey import TaskSurveyor
+from microos.task._client.arguments import check_arguments, contract_of, encode_arguments
 from microos.task._client.inspector import ListTasks, SelectTasks, TaskInspector, TaskReading
 from microos.task._client.results import TaskResults
 from microos.task._client.store import TaskStore
@@ -223,7 +221,7 @@ class Tasks(Handle):
             TypeError: If `task` is not a task, or the arguments don't match its signature.
             ValueError: If an option is invalid.
         """
-        contract = _contract_of(task)
+        contract = contract_of(task)
         options, assumed_options = take_options(
             contract, len(arguments), keywords, OPTION_TYPES, "enqueue"
         )
@@ -272,7 +270,7 @@ class Tasks(Handle):
                 `enqueue`, if no task was stored.
         """
         require_seconds("timeout", timeout)
-        contract = _contract_of(task)
+        contract = contract_of(task)
         self._store.require_cluster(contract.name)
         size, requests = build_requests(
             self._store,
@@ -401,8 +399,8 @@ class Tasks(Handle):
         )
 
         keys = (id,) if id else ()
-        body = call if isinstance(call, bytes) else _encode_arguments(contract, *call)
-        _check_arguments(contract, body)
+        body = call if isinstance(call, bytes) else encode_arguments(contract, *call)
+        check_arguments(contract, body)
         try:
             with self._kernel.log_writes.turn("enqueues", timeout, TIMEOUT, keys) as turn:
                 handle = await turn.write(len(body), self._enqueue, contract, template, body)
@@ -476,7 +474,7 @@ class Tasks(Handle):
             TypeError, ValueError: If `id` is invalid, or `task` is not a task.
         """
         _check_id(id)
-        contract = None if task is None else _contract_of(task)
+        contract = None if task is None else contract_of(task)
         return TaskHandle(self._store, self._results, id, contract)
 
     async def search(
@@ -663,7 +661,7 @@ class TaskEnqueuer(Handle):
             arguments: The function's positional arguments.
             keywords: The function's keyword arguments. None of them is treated as an option.
         """
-        return await self._enqueue(_contract_of(task), (arguments, keywords, ()))
+        return await self._enqueue(contract_of(task), (arguments, keywords, ()))
 
 
 async def enqueue_json(
@@ -671,7 +669,7 @@ async def enqueue_json(
 ) -> TaskHandle[Any]:
     """Enqueue a task whose arguments stay JSON, because only its worker knows their types."""
     sent = {"p": arguments} if isinstance(arguments, list) else {"p": [], "k": arguments}
-    contract = _contract_of(remote(name, returns=Any))
+    contract = contract_of(remote(name, returns=Any))
     return await tasks._enqueue_with(contract, msgspec.json.encode(sent), **options)
 
 
@@ -745,14 +743,14 @@ def build_request(
     store: TaskStore, task: object, arguments: tuple[Any, ...], keywords: dict[str, Any]
 ) -> EnqueueTask:
     """Return the request for the arguments of `Outbox.enqueue`."""
-    contract = _contract_of(task)
+    contract = contract_of(task)
     # The error mustn't suggest `with_options`, which would enqueue outside of the transaction.
     options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_TYPES, "")
     # There is no commit to wait for, but the option mustn't reach the function as an argument.
     if (timeout := options.pop("timeout", None)) is not None:
         require_seconds("timeout", timeout)
     template = _template(store, contract, **options)
-    body = _encode_arguments(contract, arguments, keywords, assumed_options)
+    body = encode_arguments(contract, arguments, keywords, assumed_options)
     (request,) = _complete(store, contract, template, [(template.id, body)])
     return request
 
@@ -761,7 +759,7 @@ def build_requests(
     store: TaskStore, task: object, arguments: Iterable[object], ids: Sequence[str], **options: Any
 ) -> tuple[int, Iterator[EnqueueTask]]:
     """Encode the arguments of an `enqueue_many`, and return their size and the requests."""
-    contract = _contract_of(task)
+    contract = contract_of(task)
     template = _template(store, contract, **options)
     if isinstance(ids, str):
         raise TypeError(f"ids must be a list with one ID per task, got {quoted(ids)}")
@@ -776,7 +774,7 @@ def build_requests(
                 f"cannot enqueue {contract.name}: each item of `arguments` must be a tuple, got "
                 f"{type(call).__name__}; write `(value,)` for a single argument"
             )
-        bodies.append(_encode_arguments(contract, call, {}))
+        bodies.append(encode_arguments(contract, call, {}))
     if ids and len(ids) != len(bodies):
         raise ValueError(
             f"cannot enqueue {contract.name}: `ids` must have the same length as `arguments` "
@@ -801,7 +799,7 @@ def _complete(
     kernel.access.require("task.write", contract.name)
     store.require_own_service(contract.name)
     for own_id, body in bodies:
-        _check_arguments(contract, body)
+        check_arguments(contract, body)
         id = own_id or new_id(kernel)
         with kernel.telemetry.recorder.span("publish", contract.name, {"task": id}) as span:
             context = span.encode_event_context()
@@ -855,51 +853,10 @@ def enqueue_error(request: EnqueueTask, verdict: Verdict, result: TaskVerdicts) 
 
 def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> None:
     """Raise the errors that `Tasks.enqueue` would raise for a task's arguments, without a node."""
-    contract = _contract_of(task)
+    contract = contract_of(task)
     rest = dict(keywords)
     _, assumed_options = take_options(contract, len(arguments), rest, OPTION_TYPES, "")
-    _check_arguments(contract, _encode_arguments(contract, arguments, rest, assumed_options))
-
-
-def encode_task_call(
-    task: object, arguments: tuple[Any, ...], keywords: Mapping[str, Any]
-) -> tuple[str, bytes]:
-    """Return a task's name and its validated arguments. No keyword is treated as an option."""
-    contract = _contract_of(task)
-    body = _encode_arguments(contract, arguments, keywords)
-    _check_arguments(contract, body)
-    return contract.name, body
-
-
-def _encode_arguments(
-    contract: TypedContract,
-    arguments: tuple[Any, ...],
-    keywords: Mapping[str, Any],
-    options: tuple[str, ...] = (),
-) -> bytes:
-    body = contract.encode_call(arguments, keywords, options)
-    secrets = contract.secrets_in(arguments, keywords)
-    is_stub = not (isinstance(contract, Endpoint) and contract.is_task)
-    if is_stub and (secrets or contract.takes_secrets):
-        secrets = [UNKNOWN_SECRET]  # The task may declare more secrets than its stub does.
-    # Even an empty marker says something: that we knew which parameters to look at.
-    return add_marker(body, secrets) if secrets or contract.takes_secrets else body
-
-
-def _check_arguments(contract: TypedContract, body: bytes) -> None:
-    if len(body) > limits.TASK_ENCODED_MAX:
-        raise LimitError(
-            f"cannot enqueue {contract.name}: the arguments ({len(body)} bytes) exceed the "
-            f"limit of {limits.TASK_VALUE_MAX} bytes; store the data and pass its key instead"
-        )
-    if isinstance(contract, Endpoint):
-        # Unlike a call, a task has nobody waiting to hear that its worker rejected it.
-        try:
-            # The override would apply the strictness of the task that may be enqueuing this one.
-            Endpoint.arguments(contract, without_marker(body))
-        except RejectedError as error:
-            # The original would blame the request that this process may be serving.
-            raise RejectedError(str(error), reason=error.reason, **error.facts) from None
+    check_arguments(contract, encode_arguments(contract, arguments, rest, assumed_options))
 
 
 def _check_priority(priority: int) -> None:
@@ -950,31 +907,11 @@ def _name_of(task: Callable[..., Any] | str | None) -> str | None:
     if task is None:
         return None
     if not isinstance(task, str):
-        return _contract_of(task).name
+        return contract_of(task).name
     check_task_name(task)
     if "." not in task or len(task) > limits.ENDPOINT_LENGTH:
         raise ValueError(f"expected a task name of the form service.function, got {quoted(task)}")
     return task
-
-
-def _contract_of(task: object) -> TypedContract:
-    """Threads: any."""
-    contract = getattr(task, DECLARATION, None)
-    # A stub may stand for any function, but a declared handler is known to be a task or not.
-    if isinstance(contract, Endpoint) and contract.handler is task and not contract.is_task:
-        raise TypeError(f"{contract.name} is not a task: {contract.usage}")
-    if not isinstance(contract, TypedContract) or contract.yields:
-        reject_coroutine(task, "enqueue")
-        raise TypeError(
-            f"{getattr(task, '__qualname__', task)!r} is not a task; decorate the function with "
-            '@service.task, or pass microos.remote("service.function", returns=...)'
-        )
-    if contract.cluster is not None:
-        raise CrossingTaskError(contract.name)
-    if contract.stands_for_task is False:
-        raise TypeError(f"{contract.name} is not a task; use node.call(...)")
-    check_task_name(contract.name)
-    return contract
 
 
 def _check_id(id: str) -> None:

@@ -46,13 +46,13 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
+from microos.task._client.arguments import encode_task_call
 from microos.task._client.assignments import Assignment
 from microos.task._client.store import TaskStore
 from microos.task._client.submission import new_id, room_error
 from microos.task._functions.current import FunctionCall, RunningAttempt, running_attempt
 from microos.task._records.commands import AddCompensation, RecordStep, TaskVerdicts
 from microos.task._sagas.rejections import AttemptRejections, holds_rejection, is_rejection
-from microos.task._tasks import encode_task_call
 
 if TYPE_CHECKING:
     from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
