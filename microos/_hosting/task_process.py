@@ -1,7 +1,8 @@
 """The programs of the children that run `def` tasks, and of their fork server.
 
 A child inherits the application from the fork server, or else imports it. It runs the attempts that
-the parent sends (`task/_children/process_pool.py`), one at a time, until the parent closes the socket.
+the parent sends (`task/_children/process_pool.py`), one at a time, until the parent closes the
+socket.
 
 Its node is a client with the parent's front end, middleware and lifespan hooks, which announces no
 service, and holds only the locks that tasks acquire. Opening it touches so much code that the child

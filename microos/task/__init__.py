@@ -1,18 +1,34 @@
 """Background tasks: durable, optionally delayed, and run at least once.
 
-| Where | Modules |
-|---|---|
-| The application | `_tasks.py` enqueues, `_functions/function.py` declares, `_functions/current.py` serves a task |
-| Whoever has a task's ID | `_handle.py` reads its state and its result, and changes it |
-| | `_records/untyped.py` decodes its values for display, and `_records/celery_message.py` a Celery task's |
-| Every node | `_client/store.py` submits and looks up, `_client/results.py` waits, `_client/inspector.py` lists |
-| The Raft log | `_queue/state_machine.py`, which lists its parts |
-| The leader | `_leader/timer.py` reports the time, `_leader/delayed_events.py` publishes |
-| A worker | `_workers/worker.py` takes `_client/assignments.py`, and runs `_workers/attempt.py` or `_children/process_pool.py` |
-| For Celery | `_celery/worker_hooks.py` follows a worker's life, and `_celery/survey.py` reads the backlog |
-| | `_celery/revoker.py` revokes and terminates tasks |
-| Sagas | `_sagas/steps.py` runs steps in a worker, and `_queue/sagas.py` stores them in the Raft log |
-| One elected worker | `_schedules/ticker.py` enqueues the ticks that `_schedules/cron.py` computes |
+Source layout
+=============
+
+Each floor imports only from those below it, even for type checking. `make lint` enforces that.
+
+    _children/    the child processes that run `def` tasks, and both ends of their pipe
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _workers/     takes assignments, runs their attempts and reports the outcomes
+    _schedules/   cron expressions, and the elected instance that enqueues their ticks
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _tasks.py     `node.tasks`, which enqueues and finds tasks
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _handle.py    `TaskHandle`, which follows and changes one task
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _sagas/       the steps and compensations of a running task
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _functions/   a declared task function, and what its code can use
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _celery/      what the bridge to Celery needs from the queue and its workers
+    _leader/      tells the queue the time, and publishes delayed events
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _client/      how any node submits to the queue, reads it and waits for it
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _queue/       the replicated queue: a state machine on the Raft log
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _records/     the records, commands and summaries that all floors exchange
+
+A task is enqueued in `_tasks.py`, assigned in `_queue/assigner.py` and run in
+`_workers/attempt.py`. All replicated state is in `_queue/`, including that of sagas and schedules.
 """
 
 from typing import TYPE_CHECKING

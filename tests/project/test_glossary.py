@@ -17,8 +17,8 @@ FIRST_CELL = re.compile(r"(?m)^\| (.+?) \|")
 
 HOMES = {
     "forwarder": "_kernel/consensus/sessions/ _peering/ discovery/_instance.py ring/",
-    "outbox": "db/ event/_topic_handle.py integrations/django/ task/_handle.py task/_client/outboxes.py "
-    "task/_client/store.py _admin/operations/db.py monitor/",
+    "outbox": "db/ event/_topic_handle.py integrations/django/ task/_handle.py "
+    "task/_client/outboxes.py task/_client/store.py _admin/operations/db.py monitor/",
     # An entry point in the installed metadata names Celery's module.
     "registration": "_admin/operations/registrations.py discovery/ "
     "integrations/celery/_registration.py",

@@ -34,7 +34,8 @@ _IMPORT = "gc.disable(); import microos._hosting.task_process as t; gc.freeze();
 FORK_SERVER = f"{_PROLOGUE}{_IMPORT}t.run_fork_server(*fds)"
 
 SPAWNED_CHILD = (
-    f"{_PROLOGUE}import microos.task._children.keeper as k; k.fork_under_keeper(fds[1], sys.argv[2]); "
+    f"{_PROLOGUE}import microos.task._children.keeper as k; "
+    "k.fork_under_keeper(fds[1], sys.argv[2]); "
     f"{_IMPORT}t.run_child(fds)"
 )
 

@@ -3,9 +3,10 @@
     started on demand ─▶ busy ◀─▶ idle ─▶ retired: too old, too large, or idle for too long
                            └─▶ interrupted, then killed: at the timeout, or by `stop`
 
-The worker limits how many attempts run at once (`task/_workers/permits.py`), so the pool doesn't need a size of
-its own. `launcher.py` creates the children, whose program is `_hosting/task_process.py`. Each has
-a keeper (`keeper.py`), which kills it with all of its descendants, also if the parent dies.
+The worker limits how many attempts run at once (`task/_workers/permits.py`), so the pool doesn't
+need a size of its own. `launcher.py` creates the children, whose program is
+`_hosting/task_process.py`. Each has a keeper (`keeper.py`), which kills it with all of its
+descendants, also if the parent dies.
 
 A task may hold locks through its child's own node. The parent frees them when the child dies, and
 lists them in its process record in case both die. The child keeps that record locked, so that

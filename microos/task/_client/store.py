@@ -435,7 +435,8 @@ class TaskStore:
         if not lookup.wants_record:
             return FoundTask(status, is_id_free=is_id_free)
         if task.state == "blocked" and task.compensates is None:
-            # The record isn't updated as its dependencies succeed (see `task/_queue/dependencies.py`).
+            # The record isn't updated as its dependencies succeed (see
+            # `task/_queue/dependencies.py`).
             task.after = tuple(self.state_machine.dependencies.state.unmet[key])
         takes_secrets = await self._declares_secrets(task.name)
         compensations = tuple(self._describe(each, status) for each in task.compensations)

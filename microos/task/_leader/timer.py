@@ -3,7 +3,8 @@
 The state machine has neither a clock nor a failure detector. The leader sends it `AdvanceTasks`
 when a task becomes due, expires or is up for review, when a rate limit or a backoff allows the next
 start, when a schedule is a day overdue, and when gossip changes its mind about a worker. An idle
-queue causes no commands. Old results are removed by the `RetentionTimer` in `task/_client/store.py`.
+queue causes no commands. Old results are removed by the `RetentionTimer` in
+`task/_client/store.py`.
 """
 
 from __future__ import annotations

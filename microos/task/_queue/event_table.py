@@ -1,4 +1,4 @@
-"""Keeps delayed events in the task table until `task/_leader/delayed_events.py` has published them."""
+"""Keeps delayed events in the task table until `_leader/delayed_events.py` publishes them."""
 
 from microos.errors import RemoteProtocolError
 from microos.event._record import decode_record

@@ -2,8 +2,8 @@
 
 A schedule has a *cursor*: the time up to which its ticks have been settled. One command moves
 the cursor and enqueues the run, provided that nobody else has moved the cursor first, so no tick is
-enqueued twice. The command's sender (`task/_schedules/ticker.py`) evaluates the expression, because replicas
-may have different time zone databases, or none.
+enqueued twice. The command's sender (`task/_schedules/ticker.py`) evaluates the expression, because
+replicas may have different time zone databases, or none.
 
 Failures never stop the ticks. A run that is waiting for a retry lets later ones start, and unless
 the schedule allows overlap, its retry then waits for a gap between them.

@@ -19,7 +19,8 @@ freed capacity, so a lone task costs two commits. Workers learn of their assignm
 Invariants:
 
 - After each command, no queued task is left that `placement.py` has a worker for. A command that
-  would cause too much work leaves the rest to the leader's next `AdvanceTasks` (`task/_leader/timer.py`).
+  would cause too much work leaves the rest to the leader's next `AdvanceTasks`
+  (`task/_leader/timer.py`).
 - A command stops after about `WORK_MAX` units of work, and its sender submits the rest again.
 - A task is assigned again only after its attempt has been reported, handed back or has lost its
   session. Only the attempt with the task's current fencing number can change it.

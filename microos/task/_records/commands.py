@@ -245,7 +245,7 @@ class RecordCheckpoint(msgspec.Struct, frozen=True, array_like=True, tag=11):
     fence: Number
     stage: Annotated[str, msgspec.Meta(max_length=32)]
     unless_revoked: _Digest = b""
-    """The digest of an ID (`task/_queue/revoked_ids.py`), or empty if no revocation can stop the task now."""
+    """The digest of an ID (`_queue/revoked_ids.py`), or empty if no revocation can stop it now."""
 
 
 class RevokeIds(msgspec.Struct, frozen=True, array_like=True, tag=12):

@@ -3,8 +3,8 @@
     look for a stored result ─▶ run the function ─▶ encode its result ─▶ commit until it is decided
 
 The assignment brings what earlier attempts have stored, so skipping a step needs no I/O. A child
-process commits through its own node, because the fencing number is all that it takes (`task/_queue/sagas.py`).
-A rejection takes the same route as a result (`rejections.py`).
+process commits through its own node, because the fencing number is all that it takes
+(`task/_queue/sagas.py`). A rejection takes the same route as a result (`rejections.py`).
 """
 
 from __future__ import annotations

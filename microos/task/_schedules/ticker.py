@@ -5,8 +5,9 @@
                     └───────────────────────────────────────────────────────────────────────────┘
 
 The election only decides whose declaration is in force while a deployment changes it. The cursor
-(`task/_queue/schedules.py`) is what prevents duplicates. Daemons therefore need neither the application's code
-nor a time zone database, and a schedule ends when no running instance declares it any longer.
+(`task/_queue/schedules.py`) is what prevents duplicates. Daemons therefore need neither the
+application's code nor a time zone database, and a schedule ends when no running instance declares
+it any longer.
 
 The stored declaration remains in force until it is replaced, so a new version first settles the
 ticks that its predecessor left behind, and its own expression never applies retroactively.
