@@ -29,9 +29,9 @@ from pathlib import Path
 
 import msgspec
 
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._pick import Candidate
+from microos.router._balancing.pick import Candidate
 from microos.router._policy import Breaker, Policy
+from microos.router._services.endpoint import RoutedEndpoint
 from tests.unit.router.model import Model, Request
 
 SEED = 1

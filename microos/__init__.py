@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from microos._node.node import Node, current_node
     from microos.event._record import Event
     from microos.kv._caching.cached import cached
-    from microos.router._middleware import middleware
+    from microos.router._calls.middleware import middleware
     from microos.service._current import Call, current_call
     from microos.service._service import Service
     from microos.task._functions.current import current_task

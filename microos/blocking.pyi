@@ -53,11 +53,11 @@ from microos.monitor._monitor import ClusterDenials, NodeHealth
 from microos.monitor._reports import ClusterChecks, ServiceHealth
 from microos.monitor._usage import ClusterUsage
 from microos.router._choice import SelectedInstance
-from microos.router._explain import RankedInstance
 from microos.router._policy import Policy
 from microos.router._routes import TrafficSplits
 from microos.router._selection import Fallback
-from microos.router._statistics import RouterStatistics
+from microos.router._services.explain import RankedInstance
+from microos.router._services.statistics import RouterStatistics
 from microos.service._service import Service
 from microos.settings import Settings
 from microos.sync._messages import LockOwner, LockWaiter

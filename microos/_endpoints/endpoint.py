@@ -39,8 +39,8 @@ from microos._endpoints import types
 from microos._endpoints.protection import RateLimit, key_function
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, RejectedError, RemoteProtocolError
-from microos.router._error_classes import declared_errors
-from microos.router._middleware import EncodedContract
+from microos.router._calls.error_classes import declared_errors
+from microos.router._calls.middleware import EncodedContract
 from microos.rpc.messages import APPLICATION, JSON, RETURNS_ITEMS, TAKES_ITEMS
 
 

@@ -37,7 +37,7 @@ from microos._base.python.signatures import signature_of
 from microos._base.values import UNTYPED, codec_of, hints_of
 from microos._base.values.schemas import SharedDefinitions, in_stable_order, is_finite
 from microos.errors import MicroosError
-from microos.router._error_classes import declared_fields, error_name
+from microos.router._calls.error_classes import declared_fields, error_name
 
 Handler = Callable[..., Any]
 ASYNC_STREAMS = (AsyncGenerator, AsyncIterable, AsyncIterator)

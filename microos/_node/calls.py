@@ -30,7 +30,7 @@ from microos._kernel.execution.handle import current_front_end, in_caller
 from microos._kernel.execution.scheduler import Scheduler, TaskScheduler
 from microos._kernel.kernel import Kernel
 from microos.discovery._discovery import Discovery
-from microos.router._middleware import filter_middleware
+from microos.router._calls.middleware import filter_middleware
 from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
 

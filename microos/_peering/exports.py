@@ -56,9 +56,9 @@ from microos.event._record import (
     without_secret_marker,
 )
 from microos.event._topic import matches_any
-from microos.router._endpoint import not_offered
-from microos.router._middleware import EncodedContract
+from microos.router._calls.middleware import EncodedContract
 from microos.router._routing import Routing
+from microos.router._services.endpoint import not_offered
 from microos.rpc.messages import APPLICATION, COMMAND, FOR_PEERING, JSON
 
 _decode_catalog: Decoder[CatalogRequest] = Decoder(CatalogRequest)

@@ -24,7 +24,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router._error_classes import WITHOUT_TYPE, is_application_error
+from microos.router._calls.error_classes import WITHOUT_TYPE, is_application_error
 from microos.rpc.failure import error_to_frame
 from microos.rpc.messages import ErrorSubclass, FailureFrame
 

@@ -1,4 +1,4 @@
-"""Tells the router where the calls to each imported service may go (`router/_imports.py`).
+"""Tells the router where the calls to each imported service may go (`router/_services/imports.py`).
 
 That depends on whether this cluster provides the service too, even if no instance is alive. A
 caller's memory can't say so, because a new process has none. Nor can the inventory alone, because
@@ -19,8 +19,8 @@ from microos._peering.state_machine import (
     RecordProvided,
 )
 from microos.errors import MicroosError
-from microos.router._imports import ImportRule
 from microos.router._routing import Routing
+from microos.router._services.imports import ImportRule
 
 COMMIT_TIMEOUT = 5.0
 

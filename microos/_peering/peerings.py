@@ -32,7 +32,7 @@ from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._registry import rank_nodes
 from microos.errors import LimitError, MicroosError, RejectedError, UnavailableError
 from microos.event._parts import EventParts
-from microos.router._encoded_call import FORWARD, ForwardedCall
+from microos.router._calls.encoded_call import FORWARD, ForwardedCall
 from microos.router._routing import Routing
 from microos.rpc.messages import HandlerResponse
 

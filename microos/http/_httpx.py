@@ -1,6 +1,6 @@
 """Service discovery and load balancing for httpx.
 
-`router/_http_call.py` has the rules, which the adapter for Requests (`_requests.py`) shares.
+`router/_http/call.py` has the rules, which the adapter for Requests (`_requests.py`) shares.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Any
 
 import httpx
 
-from microos.router._http_call import HttpCall, is_service
+from microos.router._http.call import HttpCall, is_service
 
 
 class HttpxTransport(httpx.BaseTransport, httpx.AsyncBaseTransport):

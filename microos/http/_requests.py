@@ -1,6 +1,6 @@
 """Service discovery and load balancing for the `requests` library.
 
-`router/_http_call.py` has the rules, which the transport for httpx (`_httpx.py`) shares.
+`router/_http/call.py` has the rules, which the transport for httpx (`_httpx.py`) shares.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from requests.cookies import extract_cookies_to_jar
 from urllib3.exceptions import NewConnectionError
 
 from microos._base.python.internals import read_internal
-from microos.router._http_address import InstanceAddress
-from microos.router._http_call import HttpCall, is_service
+from microos.router._http.address import InstanceAddress
+from microos.router._http.call import HttpCall, is_service
 
 
 class RequestsAdapter(BaseAdapter):

@@ -37,8 +37,8 @@ from microos.errors import (
     UnauthorizedError,
     UnavailableError,
 )
-from microos.router._error_classes import has_explicit_message, is_application_error
-from microos.router._http_call import IDEMPOTENT
+from microos.router._calls.error_classes import has_explicit_message, is_application_error
+from microos.router._http.call import IDEMPOTENT
 from microos.trace._web import _record_handled_exception
 
 logger = logging.getLogger("microos.http")

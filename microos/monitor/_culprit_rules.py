@@ -22,8 +22,8 @@ from microos.monitor._findings import (
 )
 from microos.monitor._recent_calls import WINDOW_MAX, within
 from microos.monitor._snapshot import ClusterSnapshot
-from microos.router._outliers import Ejection
-from microos.router._rollback import ALL_ENDPOINTS, Rollback
+from microos.router._health.outliers import Ejection
+from microos.router._splits.rollback import ALL_ENDPOINTS, Rollback
 
 EXPLAINED_MIN = 0.9
 """The fraction of a service's errors that a cause must account for."""

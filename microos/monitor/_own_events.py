@@ -25,7 +25,7 @@ from microos._kernel.observability.diagnostics import NodeReady
 from microos.discovery._record import services_of
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember
-from microos.router._breaker import CircuitStateChanged
+from microos.router._health.breaker import CircuitStateChanged
 
 REPORT = "microos.events.report"
 """The endpoint on which a member publishes a client's `OwnEvent`s."""

@@ -50,8 +50,8 @@ from microos.monitor._reports import HealthReports, ServiceHealth
 from microos.monitor._symptoms import Symptoms, read_symptoms
 from microos.monitor._usage import ResourceUsage, UsageAndSymptoms
 from microos.ring.ring import SLOTS, Ring
-from microos.router._rollback import Rollback
 from microos.router._routes import rolled_back
+from microos.router._splits.rollback import Rollback
 from microos.settings import MonitorSettings, SyncSettings
 from microos.sync._ages import LeaseAges
 from microos.sync._lock import Sync

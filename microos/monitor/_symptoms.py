@@ -21,7 +21,7 @@ from microos.errors import NoQuorumError, RemoteProtocolError
 from microos.kv._kv import Kv
 from microos.log._recent import LogLine, LogQuery, recent
 from microos.monitor._reachability import MISSING_WINDOW
-from microos.router._outliers import Ejection
+from microos.router._health.outliers import Ejection
 from microos.router._routing import Routing
 
 if TYPE_CHECKING:

@@ -41,13 +41,13 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router._attempt import RoutedAttempt, begin_attempt
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._explain import rank
-from microos.router._network_errors import is_network_error, is_timeout
-from microos.router._pick import Candidate
+from microos.router._balancing.pick import Candidate
+from microos.router._calls.attempt import RoutedAttempt, begin_attempt
+from microos.router._calls.network_errors import is_network_error, is_timeout
 from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.explain import rank
 from microos.rpc.messages import LoadReport
 
 SHED_STATUSES = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.TOO_MANY_REQUESTS)

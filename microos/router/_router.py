@@ -21,12 +21,12 @@ from microos._base.telemetry.span_recorder import current_span
 from microos._kernel.execution.handle import Handle
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.router._choice import SelectedInstance
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._explain import RankedInstance, rank
 from microos.router._policy import Policy
 from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
-from microos.router._statistics import RouterStatistics
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.explain import RankedInstance, rank
+from microos.router._services.statistics import RouterStatistics
 
 
 class Router(Handle):

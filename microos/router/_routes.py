@@ -4,11 +4,11 @@
 
 `{"region=eu": 0.1}` splits traffic by label instead of by version, and a split named
 `orders@tenant=acme` applies only to calls with the metadata `tenant=acme`. All splits are stored in
-a single config document, which every node watches. `router/_split.py` applies the splits to each
+a single config document, which every node watches. `router/_splits/split.py` applies the splits to each
 call.
 
 A failing canary is rolled back automatically. While a split exists, the Raft leader polls all nodes
-every second for the outcomes of their calls, and `router/_rollback.py` judges them.
+every second for the outcomes of their calls, and `router/_splits/rollback.py` judges them.
 
 Threads: node only.
 """
@@ -38,9 +38,9 @@ from microos.discovery._discovery import Discovery
 from microos.discovery._eligibility import Eligibility
 from microos.discovery._instance import Instance
 from microos.errors import MicroosError
-from microos.router._rollback import Rollback, SplitTallies
 from microos.router._routing import Routing
-from microos.router._split import TrafficSplit
+from microos.router._splits.rollback import Rollback, SplitTallies
+from microos.router._splits.split import TrafficSplit
 
 DOCUMENT = "routes"
 NAMESPACE = "microos"
@@ -49,7 +49,7 @@ ROLLBACKS_DOCUMENT = "route-rollbacks"
 """Holds the evidence for the rollbacks that are in force, so that it outlives the leader."""
 
 SECRET_DOCUMENT = "route-secret"
-"""Holds the secret that assigns keys (`_split.py`) and signs tags (`_tags.py`)."""
+"""Holds the secret that assigns keys (`_splits/split.py`) and signs tags (`_splits/tags.py`)."""
 
 TALLIES_ENDPOINT = "microos.tallies"
 """The internal endpoint on which every node serves `Routing.take_tallies()`."""

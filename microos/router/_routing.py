@@ -30,20 +30,24 @@ from microos.discovery._discovery import Discovery, endpoint_options
 from microos.discovery._instance import Instance
 from microos.errors import LimitError
 from microos.gossip.members import MemberState
-from microos.router._call import CallDispatcher, DispatchContext
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._imports import NOT_IMPORTED, ImportRule
-from microos.router._middleware import CallMiddleware, EncodedContract, EndpointContract
-from microos.router._outliers import Ejection
-from microos.router._pick import Candidate, owner_of
+from microos.router._balancing.pick import Candidate, owner_of
+from microos.router._calls.call import CallDispatcher, DispatchContext
+from microos.router._calls.middleware import CallMiddleware, EncodedContract, EndpointContract
+from microos.router._health.outliers import Ejection
+from microos.router._health.reports import FailureReports
 from microos.router._policy import Policy
-from microos.router._reports import FailureReports
-from microos.router._rollback import SplitTallies
 from microos.router._selection import InstanceSelector
-from microos.router._service import RoutedService
-from microos.router._split import TrafficSplit, oldest_version
-from microos.router._statistics import EndpointStatistics, InstanceStatistics, RouterStatistics
-from microos.router._tags import SplitTags
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.imports import NOT_IMPORTED, ImportRule
+from microos.router._services.service import RoutedService
+from microos.router._services.statistics import (
+    EndpointStatistics,
+    InstanceStatistics,
+    RouterStatistics,
+)
+from microos.router._splits.rollback import SplitTallies
+from microos.router._splits.split import TrafficSplit, oldest_version
+from microos.router._splits.tags import SplitTags
 
 LOCK_TIMEOUT = 0.1
 """Seconds that a membership change waits for another thread to release the routing state."""

@@ -216,7 +216,7 @@ class ResponseFrame(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=Fals
 
 
 class ErrorSubclass(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An application-defined error class and its attributes (`router/_error_classes.py`)."""
+    """An application-defined error class and its attributes (`router/_calls/error_classes.py`)."""
 
     names: Annotated[list[str], Meta(max_length=CLASSES_MAX)]
     """The stable names of the class and its non-microos bases, most specific first."""

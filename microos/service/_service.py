@@ -63,7 +63,7 @@ from microos.event._topic import (
     check_publishable,
 )
 from microos.monitor._checks import HealthCheck
-from microos.router._retry import TRANSIENT
+from microos.router._retries.retry import TRANSIENT
 from microos.service._current import Resource
 from microos.service._declared_event import DeclaredEvent
 from microos.service._subscriber import SubscriberEndpoint

@@ -83,9 +83,13 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.monitor._checks import BoundCheck, HealthCheck
-from microos.router._error_classes import capture, has_application_errors, is_application_error
-from microos.router._middleware import compose
-from microos.router._retry import TRANSIENT
+from microos.router._calls.error_classes import (
+    capture,
+    has_application_errors,
+    is_application_error,
+)
+from microos.router._calls.middleware import compose
+from microos.router._retries.retry import TRANSIENT
 from microos.rpc.messages import (
     COMMAND,
     INHERITED,

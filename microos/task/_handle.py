@@ -39,7 +39,7 @@ from microos.errors import (
     UncertainError,
     root_cause,
 )
-from microos.router._error_classes import restore
+from microos.router._calls.error_classes import restore
 from microos.rpc.failure import frame_to_error, shown_fields
 from microos.rpc.messages import FailureFrame
 from microos.task._client.outboxes import OUTBOX_BACKOFF, superseding

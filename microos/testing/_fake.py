@@ -16,7 +16,7 @@ from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.remote import DECLARATION
 from microos._endpoints.types import is_async, is_stream
 from microos.errors import MicroosError
-from microos.router._error_classes import declared_fields
+from microos.router._calls.error_classes import declared_fields
 from microos.service._service import Service
 
 

@@ -34,7 +34,7 @@ from microos.errors import (
     RejectedError,
     UncertainError,
 )
-from microos.router._imports import ImportRule
+from microos.router._services.imports import ImportRule
 from microos.task._client.outboxes import Outboxes
 from microos.task._queue.entry import TasksChanged
 from microos.task._queue.state_machine import TaskStateMachine

@@ -22,7 +22,7 @@ from microos._base.failures.exceptions import ORIGIN, Origin, is_raised_as, leav
 from microos._base.telemetry.log_record import describe_error
 from microos._base.values import UNTYPED
 from microos.errors import MicroosError, RejectedError
-from microos.router._error_classes import (
+from microos.router._calls.error_classes import (
     capture,
     class_paths,
     classes_at,

@@ -1153,7 +1153,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="avoids-an-instance-that-fails-one-caller",
         breaks="A caller with a broken network keeps all others from an instance.",
-        module="microos.router._reports",
+        module="microos.router._health.reports",
         text="if n >= REPORTERS_MIN",
         replacement="if n >= 1",
         scenario="tests/unit/router/test_shared_failures.py::"
@@ -1162,7 +1162,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="prefers-a-saturated-local-instance",
         breaks="Calls queue in the caller's own process while other instances are idle.",
-        module="microos.router._pick",
+        module="microos.router._balancing.pick",
         text="        if much_lower_load < 0.0:\n",
         replacement="        if True:\n",
         scenario="tests/simulation/acceptance/test_routes.py::"
@@ -1511,7 +1511,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="judges-a-canary-without-its-peers",
         breaks="The failures of a common dependency roll back a healthy canary.",
-        module="microos.router._rollback",
+        module="microos.router._splits.rollback",
         text="not is_excused and comparison.is_worse(SIGNIFICANCE)",
         replacement="not is_excused and own.failure_rate > 0.05",
         scenario="release",
@@ -1533,7 +1533,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="never-tries-an-ejected-instance-again",
         breaks="An instance that has been repaired stays without calls.",
-        module="microos.router._outliers",
+        module="microos.router._health.outliers",
         text="probation.trial_at = now + delay",
         replacement="probation.trial_at = now + 1000",
         scenario="release",

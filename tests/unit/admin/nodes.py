@@ -64,7 +64,7 @@ from microos.monitor._reports import ClusterChecks, Readiness, ServiceHealth
 from microos.ring.epochs import DecommissionReason, RingState
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring, RingMember
 from microos.router._selection import InstanceSelector
-from microos.router._statistics import EndpointStatistics, RouterStatistics
+from microos.router._services.statistics import EndpointStatistics, RouterStatistics
 from microos.sync._messages import LEADERS, LockOwner, LockUsage, LockWaiter
 
 

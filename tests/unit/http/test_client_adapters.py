@@ -23,8 +23,8 @@ from microos.errors import NoMemberError
 from microos.http._httpx import HttpxTransport
 from microos.http._requests import RequestsAdapter
 from microos.router import Policy, RoundRobin
-from microos.router._http_address import InstanceAddress
-from microos.router._http_call import is_service
+from microos.router._http.address import InstanceAddress
+from microos.router._http.call import is_service
 from microos.trace import headers
 from tests.support.processes import free_port
 

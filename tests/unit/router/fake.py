@@ -23,7 +23,7 @@ from microos.discovery._discovery import Discovery
 from microos.discovery._record import ServiceRecord
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.gossip.members import GossipMember, MemberState
-from microos.router._middleware import CallMiddleware
+from microos.router._calls.middleware import CallMiddleware
 from microos.router._policy import Policy
 from microos.router._router import Router
 from microos.router._routing import Routing

@@ -15,10 +15,10 @@ from functools import partial
 from itertools import count
 
 from microos.errors import MicroosError, RemoteError
-from microos.router._attempt import RoutedAttempt, begin_attempt
-from microos.router._endpoint import RoutedEndpoint
+from microos.router._calls.attempt import RoutedAttempt, begin_attempt
 from microos.router._policy import Policy
-from microos.router._service import RoutedService
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.service import RoutedService
 from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport
 from tests.unit.router.model import instance

@@ -23,10 +23,10 @@ from itertools import count
 from microos._base.telemetry.distribution import nearest_rank
 from microos.discovery._instance import Instance
 from microos.errors import CircuitOpenError, UnavailableError, UncertainError
-from microos.router._attempt import RoutedAttempt, begin_attempt
-from microos.router._endpoint import RoutedEndpoint
+from microos.router._calls.attempt import RoutedAttempt, begin_attempt
 from microos.router._policy import Policy
-from microos.router._service import RoutedService
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.service import RoutedService
 from microos.rpc.messages import LoadReport
 
 DEMAND = 0.010

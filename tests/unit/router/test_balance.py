@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from microos.router import Policy, RoundRobin
-from microos.router._breaker import CircuitStateChanged
+from microos.router._health.breaker import CircuitStateChanged
 from tests.support.seeds import current_seed
 from tests.unit.router.model import DEADLINE, Model
 

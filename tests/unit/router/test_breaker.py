@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.router._breaker import (
+from microos.router._balancing.pick import Candidate
+from microos.router._health.breaker import (
     SLOW_START,
     CircuitPermit,
     CircuitState,
     CircuitStateChanged,
     EndpointCircuits,
 )
-from microos.router._pick import Candidate
 from microos.router._policy import Breaker
 
 

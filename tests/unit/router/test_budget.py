@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.router._budget import RESERVE, RetryBudget
+from microos.router._retries.budget import RESERVE, RetryBudget
 
 
 def spend(budget: RetryBudget, now: float, share: float) -> int:

@@ -25,11 +25,11 @@ from microos.errors import (
 )
 from microos.gossip.members import MemberState
 from microos.router import Breaker, LeastLoad, Policy, Random, Retry, RoundRobin
-from microos.router._breaker import CircuitStateChanged
-from microos.router._budget import FUTILE_HEDGES, FUTILE_LATE_HEDGES, RESERVE
-from microos.router._endpoint import SUGGESTION_CANDIDATES_MAX
-from microos.router._middleware import OutgoingCall, middleware
+from microos.router._calls.middleware import OutgoingCall, middleware
+from microos.router._health.breaker import CircuitStateChanged
+from microos.router._retries.budget import FUTILE_HEDGES, FUTILE_LATE_HEDGES, RESERVE
 from microos.router._router import Router
+from microos.router._services.endpoint import SUGGESTION_CANDIDATES_MAX
 from microos.rpc.messages import LoadReport, ResponseFrame
 from tests.unit.router.fake import (
     LOAD,

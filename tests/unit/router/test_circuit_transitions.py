@@ -10,7 +10,7 @@ import trio
 
 from microos.errors import CircuitOpenError, UnavailableError
 from microos.router import Breaker, Policy, Retry
-from microos.router._breaker import CircuitStateChanged
+from microos.router._health.breaker import CircuitStateChanged
 from tests.support.scenarios.calls import RATE, ROUNDING, fail_slowly
 from tests.support.scenarios.work import AGAIN, ONCE, Calls, Work, fail_unavailable
 from tests.support.simulator.scenario import Cluster, run_cluster

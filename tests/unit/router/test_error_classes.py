@@ -15,7 +15,7 @@ from microos import ConflictError, MicroosError, RejectedError, RemoteError
 from microos._admin.web.responses import error_response
 from microos._cli import commands
 from microos.integrations._frameworks import public_response
-from microos.router._error_classes import capture, declared_fields, error_name, restore
+from microos.router._calls.error_classes import capture, declared_fields, error_name, restore
 from microos.rpc.failure import error_to_frame, frame_to_error
 
 MASK = "**********"

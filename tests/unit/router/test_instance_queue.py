@@ -1,6 +1,6 @@
 """How long a slow response excuses an instance's silence."""
 
-from microos.router._overload import InstanceQueue
+from microos.router._balancing.overload import InstanceQueue
 
 
 def test_silence_is_excused_until_the_next_batch_of_responses_is_due() -> None:

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from microos.errors import UnavailableError
 from microos.router import OutgoingCall, compose, middleware
-from microos.router._middleware import CallMiddleware, Proceed, filter_middleware
+from microos.router._calls.middleware import CallMiddleware, Proceed, filter_middleware
 from microos.rpc.messages import ResponseFrame
 from tests.unit.router.fake import (
     LOAD,

@@ -18,9 +18,9 @@ from microos.errors import (
     RemoteProtocolError,
     UncertainError,
 )
-from microos.router._comparison import Tally, p_value
-from microos.router._pick import Candidate
-from microos.router._split import TrafficSplit, oldest_version
+from microos.router._balancing.pick import Candidate
+from microos.router._health.comparison import Tally, p_value
+from microos.router._splits.split import TrafficSplit, oldest_version
 from tests.support.seeds import current_seed
 from tests.unit.router.fleet import Fault, Fleet
 from tests.unit.router.model import instance

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 import microos
 from microos import Service
 from microos.errors import MicroosError, OverloadedError, RemoteError, root_cause
-from microos.router._breaker import CircuitStateChanged
-from microos.router._outliers import InstanceEjected
+from microos.router._health.breaker import CircuitStateChanged
+from microos.router._health.outliers import InstanceEjected
 from tests.support.log_events import is_logged
 from tests.support.scenarios.limits import USE, known
 from tests.support.shedding import Shedding

@@ -11,8 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos.router._breaker import NO_PENALTIES
-from microos.router._pick import (
+from microos.router._balancing.pick import (
     CANDIDATES_MAX,
     DRAIN_WAIT,
     SHORTLIST_RECENT,
@@ -22,6 +21,7 @@ from microos.router._pick import (
     EndpointLatency,
     LoadBalancer,
 )
+from microos.router._health.breaker import NO_PENALTIES
 from microos.rpc.messages import LoadReport
 from tests.unit.router.fleet import HANDLER_TIME, Fleet
 

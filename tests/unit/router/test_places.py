@@ -12,13 +12,13 @@ from microos.discovery._instance import Instance
 from microos.discovery._record import EndpointOptions
 from microos.errors import MicroosError, OverloadedError, RemoteError, UnavailableError
 from microos.router import Policy, RoundRobin
-from microos.router._attempt import begin_attempt
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._explain import rank
-from microos.router._imports import ImportRule
+from microos.router._calls.attempt import begin_attempt
 from microos.router._selection import ANY, OWN_CLUSTER, InstanceSelector
-from microos.router._service import RoutedService
-from microos.router._split import TrafficSplit
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.explain import rank
+from microos.router._services.imports import ImportRule
+from microos.router._services.service import RoutedService
+from microos.router._splits.split import TrafficSplit
 from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport
 from tests.unit.router.model import instance

@@ -20,8 +20,8 @@ from microos._kernel.membership.health import (
     health_of,
     name_hash,
 )
-from microos.router._pick import LoadBalancer
-from microos.router._reports import FailureReports
+from microos.router._balancing.pick import LoadBalancer
+from microos.router._health.reports import FailureReports
 from tests.unit.gossip.network import Process, Simulation
 from tests.unit.router.fake import Endpoint, FakeKernel, connection_refused, node, raises, router_on
 

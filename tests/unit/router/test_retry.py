@@ -21,9 +21,9 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.router._budget import RESERVE, RetryBudget
 from microos.router._policy import Retry
-from microos.router._retry import RetryState
+from microos.router._retries.budget import RESERVE, RetryBudget
+from microos.router._retries.retry import RetryState
 
 PATIENT = Retry(attempts=5, budget=1.0)
 

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from microos.discovery._instance import Instance
 from microos.errors import NoMemberError
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._explain import rank
 from microos.router._policy import Policy
 from microos.router._selection import ANY, InstanceSelector
-from microos.router._service import RoutedService
-from microos.router._split import TrafficSplit
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.explain import rank
+from microos.router._services.service import RoutedService
+from microos.router._splits.split import TrafficSplit
 from tests.unit.router.model import instance
 
 KEYS = [f"user-{number}" for number in range(10_000)]

@@ -18,15 +18,15 @@ from microos.errors import (
     UnavailableError,
 )
 from microos.router import Breaker, Policy
-from microos.router._attempt import begin_attempt
-from microos.router._breaker import CircuitState
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._explain import LOCAL_PREFERRED, rank
-from microos.router._pick import DRAIN_WAIT, SUBSET_THRESHOLD
+from microos.router._balancing.pick import DRAIN_WAIT, SUBSET_THRESHOLD
+from microos.router._calls.attempt import begin_attempt
+from microos.router._health.breaker import CircuitState
 from microos.router._policy import LeastLoad, Random, RoundRobin
 from microos.router._selection import InstanceSelector
-from microos.router._service import RoutedService
-from microos.router._split import TrafficSplit
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.explain import LOCAL_PREFERRED, rank
+from microos.router._services.service import RoutedService
+from microos.router._splits.split import TrafficSplit
 from microos.rpc.failure import attach_load
 from microos.rpc.messages import LoadReport
 from tests.unit.router.model import instance

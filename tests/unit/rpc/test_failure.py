@@ -19,7 +19,7 @@ from microos.errors import (
     RemoteError,
     SettingsError,
 )
-from microos.router._error_classes import capture, restore
+from microos.router._calls.error_classes import capture, restore
 from microos.rpc.failure import error_to_frame, frame_to_error, load_of
 from microos.rpc.messages import (
     CAUSES_MAX,

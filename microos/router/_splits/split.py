@@ -34,9 +34,9 @@ import msgspec
 
 from microos._base.types import RandomSource
 from microos.discovery._instance import Instance
-from microos.router._comparison import Tally
-from microos.router._rollback import CanaryAnalysis, SplitTallies
+from microos.router._health.comparison import Tally
 from microos.router._selection import ANY, InstanceSelector
+from microos.router._splits.rollback import CanaryAnalysis, SplitTallies
 from microos.rpc.metadata import Metadata
 
 _VERSION_NUMBER = re.compile(r"\Av?(\d+(?:\.\d+)+|\d+$)", re.ASCII)
@@ -60,7 +60,7 @@ class TrafficSplit:
         self.service, _, conditions = name.partition("@")
         self._conditions = [_parse_pair(each) for each in conditions.split(",") if each]
         self.tags = {(key.lower(), value) for key, value in self._conditions}
-        """The pairs of metadata that must travel along a chain of calls (`_tags.py`)."""
+        """The pairs of metadata that must travel along a chain of calls (`tags.py`)."""
         self.priority = (-len(self._conditions), name)
         """Sorts overlapping splits by precedence: most conditions first, and then by name."""
 

@@ -13,11 +13,11 @@ from microos._base.encoding.codec import encode
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome
 from microos.discovery._instance import forwarder_of
-from microos.router._attempt import RoutedAttempt
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._middleware import OutgoingCall
+from microos.router._calls.attempt import RoutedAttempt
+from microos.router._calls.middleware import OutgoingCall
 from microos.router._policy import Retry
-from microos.router._retry import RetryState
+from microos.router._retries.retry import RetryState
+from microos.router._services.endpoint import RoutedEndpoint
 from microos.rpc.messages import APPLICATION
 
 FORWARD = "microos.peering.forward"

@@ -52,8 +52,8 @@ from microos.errors import (
     _causes,
     root_cause,
 )
-from microos.router._budget import RetryBudget
 from microos.router._policy import Retry
+from microos.router._retries.budget import RetryBudget
 from microos.rpc.failure import load_of
 
 RETRY_BACKOFF = Backoff(0.025, 1.0)

@@ -25,7 +25,7 @@ from collections.abc import Iterable
 import msgspec
 
 from microos._base import limits
-from microos.router._comparison import Comparison, Tally
+from microos.router._health.comparison import Comparison, Tally
 
 SIGNIFICANCE = 1e-8
 """The p-value that rolls a version back. A healthy canary may be tested every second for days."""

@@ -19,13 +19,13 @@ from microos._base.telemetry.durations import SpanDurations
 from microos._base.types import NodeId, RandomSource
 from microos.discovery._instance import Instance
 from microos.discovery._record import EndpointOptions
-from microos.router._breaker import EndpointCircuits
-from microos.router._budget import RetryBudget
-from microos.router._imports import NOT_IMPORTED
-from microos.router._outliers import Outliers
-from microos.router._pick import Candidate, LoadBalancer
-from microos.router._places import HOME, place_of
-from microos.router._split import TrafficSplit, oldest_version
+from microos.router._balancing.pick import Candidate, LoadBalancer
+from microos.router._health.breaker import EndpointCircuits
+from microos.router._health.outliers import Outliers
+from microos.router._retries.budget import RetryBudget
+from microos.router._services.imports import NOT_IMPORTED
+from microos.router._services.places import HOME, place_of
+from microos.router._splits.split import TrafficSplit, oldest_version
 
 NO_NODES: Mapping[str, None] = MappingProxyType({})
 
@@ -98,7 +98,7 @@ class RoutedService:
         self.near: LocalityPreference | None = None
         """The instances in our zone, or None if that doesn't affect routing."""
         self.places: dict[str, list[Candidate]] = {}
-        """The instances in each place (`_places.py`)."""
+        """The instances in each place (`places.py`)."""
         self.has_imports = False
         """Whether some of the instances are in another cluster."""
         self.import_rule = NOT_IMPORTED

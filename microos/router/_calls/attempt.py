@@ -34,15 +34,15 @@ from microos.errors import (
     UncertainError,
     root_cause,
 )
-from microos.router._breaker import CircuitPermit
-from microos.router._endpoint import RoutedEndpoint, affinity_of
-from microos.router._outliers import InstanceEjected
-from microos.router._overload import InstanceQueue
-from microos.router._pick import Candidate, LoadBalancer
-from microos.router._places import HOME
-from microos.router._retry import has_declined, lacks_endpoint, refuses_repeats
+from microos.router._balancing.overload import InstanceQueue
+from microos.router._balancing.pick import Candidate, LoadBalancer
+from microos.router._health.breaker import CircuitPermit
+from microos.router._health.outliers import InstanceEjected
+from microos.router._retries.retry import has_declined, lacks_endpoint, refuses_repeats
 from microos.router._selection import InstanceSelector
-from microos.router._split import TrafficSplit
+from microos.router._services.endpoint import RoutedEndpoint, affinity_of
+from microos.router._services.places import HOME
+from microos.router._splits.split import TrafficSplit
 from microos.rpc.failure import load_of
 from microos.rpc.messages import LoadReport
 

@@ -4,7 +4,7 @@ A *place* is our own region (home), another region of our cluster, or another cl
 picks a place first, and then balances the load among that place's instances.
 
 Circuits, health checks and backlogs show whether instances are dead or full. This module covers the
-remaining case, in which they all respond, but with errors. Outlier detection (`_outliers.py`) can't
+remaining case, in which they all respond, but with errors. Outlier detection (`router/_health/outliers.py`) can't
 see that, because it needs peers that get calls too, and a healthy home must keep all of them.
 
 A place is therefore *broken* after a streak of failures that its usual failure rate can't explain:
@@ -22,7 +22,7 @@ import msgspec
 
 from microos._base.types import RandomSource, is_in_region, region_of
 from microos.discovery._instance import Instance
-from microos.router._outliers import SHARE_MIN, SIGNIFICANCE, TRIAL_BACKOFF
+from microos.router._health.outliers import SHARE_MIN, SIGNIFICANCE, TRIAL_BACKOFF
 
 HOME = ""
 

@@ -12,12 +12,12 @@ from typing import NamedTuple
 import msgspec
 
 from microos.discovery._instance import Instance
-from microos.router._breaker import NO_PENALTIES, CircuitState
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._outliers import Outliers
-from microos.router._pick import SLOW_THRESHOLD, Candidate
-from microos.router._places import HOME
-from microos.router._service import RoutedService
+from microos.router._balancing.pick import SLOW_THRESHOLD, Candidate
+from microos.router._health.breaker import NO_PENALTIES, CircuitState
+from microos.router._health.outliers import Outliers
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.places import HOME
+from microos.router._services.service import RoutedService
 
 LOCAL_PREFERRED = "the instance in the caller's own process is preferred while it is no busier"
 

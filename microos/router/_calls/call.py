@@ -12,7 +12,7 @@ expires at least max(2 ms, 5%) before the handler's own deadline, which leaves t
 respond. No attempt or backoff extends past the deadline, and middleware is cancelled if it overruns
 the deadline by `MIDDLEWARE_GRACE` seconds.
 
-A call has no retry state until an attempt fails or becomes overdue (`_encoded_call.py`).
+A call has no retry state until an attempt fails or becomes overdue (`encoded_call.py`).
 
 Threads: one at a time, whichever runs the dispatcher's data path.
 """
@@ -38,12 +38,11 @@ from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import CallerStreams, OutcomeWaiter, command_flags
 from microos._kernel.execution.handle import Executor, current_deadline, run_inline
 from microos.errors import MicroosError, NoMemberError, UnavailableError, UncertainError
-from microos.router._attempt import RoutedAttempt, begin_attempt
-from microos.router._encoded_call import EncodedCall
-from microos.router._endpoint import RoutedEndpoint
-from microos.router._error_classes import has_application_errors, restore
-from microos.router._hedges import HedgeableRequest, HedgedRequest
-from microos.router._middleware import (
+from microos.router._calls.attempt import RoutedAttempt, begin_attempt
+from microos.router._calls.encoded_call import EncodedCall
+from microos.router._calls.error_classes import has_application_errors, restore
+from microos.router._calls.hedges import HedgeableRequest, HedgedRequest
+from microos.router._calls.middleware import (
     CallMiddleware,
     EncodedContract,
     EndpointContract,
@@ -51,10 +50,11 @@ from microos.router._middleware import (
     compose,
     filter_middleware,
 )
-from microos.router._retry import lacks_endpoint, never_started, refuses_repeats
+from microos.router._retries.retry import lacks_endpoint, never_started, refuses_repeats
 from microos.router._selection import OWN_CLUSTER, InstanceSelector, confined_to
-from microos.router._service import NO_NODES, RoutedService
-from microos.router._tags import SplitTags
+from microos.router._services.endpoint import RoutedEndpoint
+from microos.router._services.service import NO_NODES, RoutedService
+from microos.router._splits.tags import SplitTags
 from microos.rpc.failure import load_of
 from microos.rpc.messages import FOR_PEERING, JSON, NO_FAILOVER, REPEATABLE, SAGA, ResponseFrame
 from microos.rpc.metadata import Metadata

@@ -1,6 +1,6 @@
 """Circuit breakers, which stop calls to a failing instance and then test whether it has recovered.
 
-There is one circuit per instance and endpoint. The load balancer (`_pick.py`) avoids an instance
+There is one circuit per instance and endpoint. The load balancer (`router/_balancing/pick.py`) avoids an instance
 for about a second after a single failure, whereas a circuit opens only after repeated failures and
 excludes the instance for longer:
 
@@ -40,7 +40,7 @@ import msgspec
 
 from microos._base.timing.backoff import Backoff
 from microos._base.types import RandomSource
-from microos.router._pick import Candidate
+from microos.router._balancing.pick import Candidate
 from microos.router._policy import Breaker
 
 SUCCESSES_TO_CLOSE = 3

@@ -6,9 +6,9 @@ caller uses that instance only as a last resort. A single report has no effect, 
 reporter's own network may be at fault.
 
 A report names either a service, if the instance doesn't respond, or a single endpoint, if the
-caller has ejected the instance for its errors there (`_outliers.py`).
+caller has ejected the instance for its errors there (`outliers.py`).
 
-The reporting nodes keep trying the instance, as they do with any suspect instance (`_pick.py`),
+The reporting nodes keep trying the instance, as they do with any suspect instance (`router/_balancing/pick.py`),
 and withdraw their reports once a call succeeds. The remaining nodes neither try nor report the
 instance, so the cost doesn't grow with the cluster size. Gossip traffic is generated only when a
 report changes.
@@ -24,7 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import health_of, name_hash
 from microos.gossip.members import GossipMember
-from microos.router._pick import Candidate
+from microos.router._balancing.pick import Candidate
 
 REPORTERS_MIN = 2
 """The number of nodes that must report an instance as failing before other nodes avoid it."""

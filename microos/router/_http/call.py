@@ -24,9 +24,9 @@ from microos._base.telemetry.trace_context import extract_parent, select_trace_h
 from microos.discovery._instance import Instance
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, NoMemberError
+from microos.router._calls.network_errors import is_network_error, is_timeout
 from microos.router._choice import SelectedInstance, record_status
-from microos.router._http_address import InstanceAddress, check_path
-from microos.router._network_errors import is_network_error, is_timeout
+from microos.router._http.address import InstanceAddress, check_path
 from microos.router._router import Router
 from microos.router._selection import ANY, InstanceSelector
 

@@ -10,7 +10,7 @@ of ours. When a restart sent a few of a customer's items there, they were missin
 | provides it, or has done so | from any | stays, or goes to one of those with failover |
 
 Failover is the operator's word that a service is stateless. Even then, it only applies to calls
-that mean the same everywhere (`_call.py`).
+that mean the same everywhere (`router/_calls/call.py`).
 
 Threads: any.
 """

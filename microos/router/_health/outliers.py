@@ -2,7 +2,7 @@
 
 Such an instance has the shortest queue, so the load balancer alone would favor it. A circuit
 breaker can't help, because the requests or a common dependency may be at fault. Each caller
-therefore compares the instance with its peers on the same endpoint (`_comparison.py`):
+therefore compares the instance with its peers on the same endpoint (`comparison.py`):
 
                  one failure                   clearly worse
     in service ──────────────▶ on probation ──────────────────▶ ejected
@@ -34,7 +34,7 @@ import msgspec
 from microos._base.encoding.hashing import u64
 from microos._base.timing.backoff import Backoff
 from microos._base.types import RandomSource
-from microos.router._comparison import KEYS_MAX, Comparison
+from microos.router._health.comparison import KEYS_MAX, Comparison
 
 SIGNIFICANCE = 1e-4
 """The p-value that ejects an instance. A mistake is cheap, because trial calls soon undo it."""

@@ -51,7 +51,7 @@ from microos._base.concurrency.callbacks import do_nothing
 from microos._base.encoding.hashing import u64
 from microos._base.timing.backoff import Backoff
 from microos._base.types import NodeId, RandomSource
-from microos.router._overload import InstanceQueue
+from microos.router._balancing.overload import InstanceQueue
 from microos.rpc.messages import DRAINING, LoadReport
 
 CANDIDATES_MAX = 32
@@ -172,7 +172,7 @@ class Candidate:
         instance as failing. Such instances are picked last.
         """
 
-        # Where the instance is (`_places.py`).
+        # Where the instance is (`router/_services/places.py`).
         self.place = ""
         self.distance = 0.0
         """The round-trip time to its place when it was last called, or 0 if that is home."""

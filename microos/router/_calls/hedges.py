@@ -8,7 +8,7 @@ budget, so a service that has slowed down receives at most about 10% extra load.
 wins. If one request fails while another is in flight, the remaining request determines the outcome.
 
 Overload causes no hedges: a request that waits in a moving queue isn't overdue, and an instance
-that sheds gets none (`_overload.py`).
+that sheds gets none (`router/_balancing/overload.py`).
 
 A request is also hedged as soon as gossip declares the target instance dead. The original request
 isn't cancelled, because the instance may merely be busy and could still deliver the first, or only,
@@ -34,11 +34,11 @@ from microos._base.telemetry.span import CANCELLED
 from microos._kernel.calls.driver import CallDriver
 from microos._kernel.calls.outgoing import Outcome, OutcomeWaiter
 from microos.errors import MicroosError
-from microos.router._attempt import RoutedAttempt, begin_attempt
-from microos.router._budget import FUTILE_HEDGES, FUTILE_LATE_HEDGES
-from microos.router._encoded_call import EncodedCall
-from microos.router._pick import Candidate
-from microos.router._retry import never_started
+from microos.router._balancing.pick import Candidate
+from microos.router._calls.attempt import RoutedAttempt, begin_attempt
+from microos.router._calls.encoded_call import EncodedCall
+from microos.router._retries.budget import FUTILE_HEDGES, FUTILE_LATE_HEDGES
+from microos.router._retries.retry import never_started
 from microos.rpc.messages import ResponseFrame
 
 

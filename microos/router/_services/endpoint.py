@@ -23,14 +23,14 @@ from microos._kernel.formation.readiness import AWAITING_STATE
 from microos.discovery._instance import Instance
 from microos.discovery._record import DEFAULT_OPTIONS, EndpointOptions
 from microos.errors import CircuitOpenError, MicroosError, NoMemberError, RejectedError
-from microos.router._breaker import NO_PENALTIES, CircuitState, EndpointCircuits
-from microos.router._outliers import Outliers
-from microos.router._overload import InstanceQueue
-from microos.router._pick import Candidate, EndpointLatency
-from microos.router._places import HOME, BrokenPlaces
+from microos.router._balancing.overload import InstanceQueue
+from microos.router._balancing.pick import Candidate, EndpointLatency
+from microos.router._health.breaker import NO_PENALTIES, CircuitState, EndpointCircuits
+from microos.router._health.outliers import Outliers
 from microos.router._policy import LeastLoad, Policy, RoundRobin
 from microos.router._selection import ANY, OWN_CLUSTER, InstanceSelector
-from microos.router._service import NO_NODES, LocalityPreference, RoutedService
+from microos.router._services.places import HOME, BrokenPlaces
+from microos.router._services.service import NO_NODES, LocalityPreference, RoutedService
 
 HEDGE_MIN = 0.1
 HEDGE_FACTOR = 4.0

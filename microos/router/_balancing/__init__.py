@@ -1,0 +1,1 @@
+"""Tracks the load of each instance, and picks one by it."""

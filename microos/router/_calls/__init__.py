@@ -1,0 +1,1 @@
+"""One call: its middleware, attempts, hedges and errors. Start with `call.py`."""

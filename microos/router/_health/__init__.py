@@ -1,0 +1,1 @@
+"""Takes calls away from failing instances: circuit breakers and outlier detection."""

@@ -1,0 +1,1 @@
+"""Load balancing and retries for the HTTP client adapters in `http/`."""

@@ -1,0 +1,1 @@
+"""Traffic splits for canary releases, and rolling back a version that fails."""
