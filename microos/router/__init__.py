@@ -1,4 +1,36 @@
-"""Client-side load balancing, retries, circuit breakers and traffic splitting."""
+"""Client-side load balancing, retries, circuit breakers and traffic splitting.
+
+Source layout
+=============
+
+Each floor imports only from those below it, even for type checking. `make lint` enforces that.
+
+    _http/          the rules of the HTTP client adapters
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _router.py      `node.router`: policies, statistics and `select`
+    _routes.py      `node.routes`: the cluster's traffic splits
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _choice.py      an instance for a request that the application sends itself
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _routing.py     a node's routing state, and the entry point for its calls
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _calls/         one call: its middleware, attempts, hedges and errors
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _services/      what we know about each service and endpoint; chooses an instance
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _retries/       whether to try again, and the budget for that
+    _splits/        traffic splits, and rolling back a bad version
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _health/        circuit breakers and outlier detection
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _balancing/     the load of each instance, and picking one by it
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _policy.py      the options for balancing, retries and circuit breakers
+    _selection.py   selectors, which restrict a call to some instances
+
+A call enters at `_routing.py`, runs in `_calls/call.py`, and gets the instance for each attempt
+from `_services/endpoint.py`.
+"""
 
 from typing import TYPE_CHECKING
 

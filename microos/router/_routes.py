@@ -4,8 +4,8 @@
 
 `{"region=eu": 0.1}` splits traffic by label instead of by version, and a split named
 `orders@tenant=acme` applies only to calls with the metadata `tenant=acme`. All splits are stored in
-a single config document, which every node watches. `router/_splits/split.py` applies the splits to each
-call.
+a single config document, which every node watches. `router/_splits/split.py` applies the splits to
+each call.
 
 A failing canary is rolled back automatically. While a split exists, the Raft leader polls all nodes
 every second for the outcomes of their calls, and `router/_splits/rollback.py` judges them.

@@ -2,9 +2,9 @@
 
 An error from `microos.errors` is re-created on the caller's side with the same class, reason,
 message and `facts` dictionary. A `RemoteError` also carries its chain of causes;
-application-defined subclasses are handled by `router/_calls/error_classes.py`. Values in `facts` are
-converted to strings if the protocol doesn't support their type. Long strings are truncated rather
-than rejected, because the caller must always receive an error.
+application-defined subclasses are handled by `router/_calls/error_classes.py`. Values in `facts`
+are converted to strings if the protocol doesn't support their type. Long strings are truncated
+rather than rejected, because the caller must always receive an error.
 
 Threads: any.
 """

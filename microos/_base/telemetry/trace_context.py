@@ -7,7 +7,8 @@ the sampled and random flags, whereas unknown flags must be cleared. If there is
 header, Zipkin's B3 headers are used instead. Invalid headers are ignored, in which case the request
 starts a new trace.
 
-One entry of the baggage is ours: the *split entry*, by which calls are routed (`router/_splits/tags.py`).
+One entry of the baggage is ours: the *split entry*, by which calls are routed
+(`router/_splits/tags.py`).
 
 Source: W3C Trace Context Level 2, W3C Baggage, openzipkin/b3-propagation.
 

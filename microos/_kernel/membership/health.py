@@ -56,7 +56,7 @@ class HealthAdvert(msgspec.Struct, frozen=True, array_like=True):
     """The name hashes of the services whose health is `critical`."""
     warning: _Names = ()
     failing: _Names = ()
-    """Name hashes of the instances that are failing this node's calls (`router/_health/reports.py`)."""
+    """Name hashes of the instances that fail this node's calls (`router/_health/reports.py`)."""
     has_events: bool = False
     """Whether a client has reported that it joined, so that its departure is an event too."""
     has_failed: bool = False

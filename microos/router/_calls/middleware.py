@@ -171,7 +171,7 @@ class OutgoingCall(msgspec.Struct, eq=False):
     cluster, whose call may be a saga's step without our knowing.
     """
     _split_entry: str | None = None
-    """The call's encoded tags (`router/_splits/tags.py`), or None to pass on the trace's baggage unchanged."""
+    """The call's encoded tags (`_splits/tags.py`), or None to pass on the trace's baggage as is."""
 
     @property
     def span(self) -> OpenSpan:

@@ -1,8 +1,8 @@
 """Circuit breakers, which stop calls to a failing instance and then test whether it has recovered.
 
-There is one circuit per instance and endpoint. The load balancer (`router/_balancing/pick.py`) avoids an instance
-for about a second after a single failure, whereas a circuit opens only after repeated failures and
-excludes the instance for longer:
+There is one circuit per instance and endpoint. The load balancer (`router/_balancing/pick.py`)
+avoids an instance for about a second after a single failure, whereas a circuit opens only after
+repeated failures and excludes the instance for longer:
 
         5 consecutive failures, or half of ≥ 20 calls in 10 s
      closed ───────────────────────────────────────────────────▶ open

@@ -8,10 +8,10 @@ reporter's own network may be at fault.
 A report names either a service, if the instance doesn't respond, or a single endpoint, if the
 caller has ejected the instance for its errors there (`outliers.py`).
 
-The reporting nodes keep trying the instance, as they do with any suspect instance (`router/_balancing/pick.py`),
-and withdraw their reports once a call succeeds. The remaining nodes neither try nor report the
-instance, so the cost doesn't grow with the cluster size. Gossip traffic is generated only when a
-report changes.
+The reporting nodes keep trying the instance, as they do with any suspect instance
+(`router/_balancing/pick.py`), and withdraw their reports once a call succeeds. The remaining nodes
+neither try nor report the instance, so the cost doesn't grow with the cluster size. Gossip traffic
+is generated only when a report changes.
 
 Threads: node only.
 """

@@ -4,8 +4,9 @@ A *place* is our own region (home), another region of our cluster, or another cl
 picks a place first, and then balances the load among that place's instances.
 
 Circuits, health checks and backlogs show whether instances are dead or full. This module covers the
-remaining case, in which they all respond, but with errors. Outlier detection (`router/_health/outliers.py`) can't
-see that, because it needs peers that get calls too, and a healthy home must keep all of them.
+remaining case, in which they all respond, but with errors. Outlier detection
+(`router/_health/outliers.py`) can't see that, because it needs peers that get calls too, and a
+healthy home must keep all of them.
 
 A place is therefore *broken* after a streak of failures that its usual failure rate can't explain:
 five if failures are rare, and over twenty if half of the requests are bad anyway. It then gets one
