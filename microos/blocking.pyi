@@ -47,11 +47,11 @@ from microos.kv._memory.losses import DataLoss
 from microos.log._logs import LogQueryResult
 from microos.metrics._metrics import ClusterMetric, ServiceCalls
 from microos.metrics._traffic import TrafficHistory
+from microos.monitor._evidence.reports import ClusterChecks, ServiceHealth
+from microos.monitor._evidence.usage import ClusterUsage
 from microos.monitor._findings import Finding
-from microos.monitor._inventory import Outage
+from microos.monitor._inventory.state_machine import Outage
 from microos.monitor._monitor import ClusterDenials, NodeHealth
-from microos.monitor._reports import ClusterChecks, ServiceHealth
-from microos.monitor._usage import ClusterUsage
 from microos.router._choice import SelectedInstance
 from microos.router._policy import Policy
 from microos.router._routes import TrafficSplits

@@ -12,7 +12,7 @@ MODULES = """
     microos._cli.dev microos._hosting.open microos.aio microos.blocking
     microos._kernel.consensus.member.group microos._kernel.consensus.feed.streamer
     microos._kernel.execution.asyncio_scheduler microos._kernel.formation.bootstrap
-    microos._hosting.workers.siblings microos.monitor._platform_events
+    microos._hosting.workers.siblings microos.monitor._events.platform_events
     microos.auth._auth microos.db._databases microos.event._events microos.event._log.local
     microos.kv._kv microos.ring.core microos.task._tasks microos.task._client.inspector
     microos.integrations.fastapi pydantic.v1 sqlalchemy uvicorn microos._cli.dev_wsgi

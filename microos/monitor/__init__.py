@@ -8,16 +8,16 @@ if TYPE_CHECKING:
     from microos._kernel.membership.health import Health
     from microos._kernel.observability.statistics import NodeStatistics, QueueStatistics
     from microos.monitor._checks import CheckResult
+    from microos.monitor._evidence.reports import ClusterChecks, ServiceHealth
+    from microos.monitor._evidence.usage import ClusterUsage, HandlerUsage, ResourceUsage
     from microos.monitor._findings import Finding, FindingLink
-    from microos.monitor._inventory import Outage
+    from microos.monitor._inventory.state_machine import Outage
     from microos.monitor._monitor import (
         ClusterDenials,
         Denial,
         Monitor,
         NodeHealth,
     )
-    from microos.monitor._reports import ClusterChecks, ServiceHealth
-    from microos.monitor._usage import ClusterUsage, HandlerUsage, ResourceUsage
 
 __all__ = [
     "CheckResult",

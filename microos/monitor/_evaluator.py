@@ -1,6 +1,6 @@
 """The health evaluator, which feeds `doctor`, the console, the HTTP API and the metrics.
 
-    request ─▶ snapshot (`_snapshot.py`) ─┬─▶ rules (`_*_rules.py`) ─▶ findings, most urgent first
+    request ─▶ snapshot (`_evidence/snapshot.py`) ─┬─▶ rules (`_*_rules.py`) ─▶ findings, most urgent first
                latest network test ──────┘
 
 Each rule is a pure function of the snapshot. Rules run only on demand, and requests that
@@ -24,23 +24,31 @@ from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.membership.health import CpuSupply, health_of
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState, listed_members
-from microos.monitor._cluster_rules import NODE_RULES, QUORUM_RULES, RISK_RULES
-from microos.monitor._cpu_rules import blame_cpu, cpu_shortages, is_excused, without_delayed_tests
-from microos.monitor._culprit_rules import blame_culprits
-from microos.monitor._engine_rules import ENGINE_RULES
-from microos.monitor._event_rules import EVENT_RULES
+from microos.monitor._evidence.recent_calls import WINDOW_MAX
+from microos.monitor._evidence.snapshot import ClusterSnapshot, HealthSources, take_snapshot
 from microos.monitor._findings import LEVELS, UNKNOWN_TIME, Finding, subject_link
-from microos.monitor._lock_rules import check_locks
-from microos.monitor._network_rules import check_network
-from microos.monitor._overload_rules import blame_bottlenecks, with_hangs_as_failures
-from microos.monitor._peering_rules import check_ambiguous_services, check_peerings
-from microos.monitor._reachability import ReachabilityReport, current_reports, without_targets
-from microos.monitor._recent_calls import WINDOW_MAX
-from microos.monitor._root_causes import ROOT_CHECKS, fold_consequences, without_explained_symptoms
-from microos.monitor._service_rules import SERVICE_RULES
-from microos.monitor._snapshot import ClusterSnapshot, HealthSources, take_snapshot
-from microos.monitor._standing_rules import check_failing_workers, check_last_resort, check_splits
-from microos.monitor._task_rules import TASK_RULES
+from microos.monitor._network.reachability import (
+    ReachabilityReport,
+    current_reports,
+    without_targets,
+)
+from microos.monitor._rules.cluster import NODE_RULES, QUORUM_RULES, RISK_RULES
+from microos.monitor._rules.cpu import blame_cpu, cpu_shortages, is_excused, without_delayed_tests
+from microos.monitor._rules.culprit import blame_culprits
+from microos.monitor._rules.engine import ENGINE_RULES
+from microos.monitor._rules.event import EVENT_RULES
+from microos.monitor._rules.lock import check_locks
+from microos.monitor._rules.network import check_network
+from microos.monitor._rules.overload import blame_bottlenecks, with_hangs_as_failures
+from microos.monitor._rules.peering import check_ambiguous_services, check_peerings
+from microos.monitor._rules.root_causes import (
+    ROOT_CHECKS,
+    fold_consequences,
+    without_explained_symptoms,
+)
+from microos.monitor._rules.service import SERVICE_RULES
+from microos.monitor._rules.standing import check_failing_workers, check_last_resort, check_splits
+from microos.monitor._rules.task import TASK_RULES
 
 RULES: tuple[Callable[[ClusterSnapshot], Iterator[Finding]], ...] = (
     *QUORUM_RULES,

@@ -18,7 +18,7 @@ import msgspec
 from microos._base.encoding.codec import encode
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
-from microos.monitor._reports import HealthReports
+from microos.monitor._evidence.reports import HealthReports
 
 STATUS = "microos.worker_status"
 """The internal endpoint that returns a worker's `WorkerStatus` to its siblings."""

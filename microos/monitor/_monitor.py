@@ -21,11 +21,11 @@ from microos._kernel.membership.health import HEALTH, health_of
 from microos.discovery._discovery import nodes_serving
 from microos.discovery._record import services_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
+from microos.monitor._evidence.reports import ClusterChecks, ServiceHealth
+from microos.monitor._evidence.snapshot import HealthSources
+from microos.monitor._evidence.usage import ClusterUsage
 from microos.monitor._findings import Finding
-from microos.monitor._inventory import Outage
-from microos.monitor._reports import ClusterChecks, ServiceHealth
-from microos.monitor._snapshot import HealthSources
-from microos.monitor._usage import ClusterUsage
+from microos.monitor._inventory.state_machine import Outage
 
 if TYPE_CHECKING:
     from microos.monitor._evaluator import HealthEvaluator

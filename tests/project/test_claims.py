@@ -26,7 +26,7 @@ from microos._kernel.shutdown.handover import REPORT_INTERVAL
 from microos.event._groups.subscriber import COMMIT_INTERVAL
 from microos.event._log.replication import UNREACHABLE_AFTER
 from microos.kv._durable.expiry import TICK_INTERVAL_MAX
-from microos.monitor._snapshot import DATA_LOSS_WINDOW
+from microos.monitor._evidence.snapshot import DATA_LOSS_WINDOW
 from microos.ring.coordination import FORWARD_AFTER
 from microos.ring.store import FILL_SHARE, TOMBSTONE_SHARE
 from microos.rpc import peer_clock

@@ -150,7 +150,7 @@ EXEMPT = {
     "_cli/": ("*", "an executable: arguments, terminal, signals"),
     "_admin/output.py": ("local_time", "formats a given time for the command line"),
     "_admin/parameters.py": ("parse_time", "runs in the command line"),
-    "monitor/_cluster_rules.py": ("_format_utc", "formats a given time"),
+    "monitor/_rules/cluster.py": ("_format_utc", "formats a given time"),
     "_admin/cluster_view.py": ("_TrafficCache", "a worker thread; only the HTTP API uses it"),
     "_admin/control/tls_socket.py": ("*", "the control client's socket within TLS"),
     "_admin/control/client.py": ("*", "the client side of the control connection"),

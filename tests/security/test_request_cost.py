@@ -34,7 +34,7 @@ from microos.event._log.state_machine import EventStateMachine
 from microos.event._record import EventRecord
 from microos.kv._durable import state_machine as kv
 from microos.kv._engines.primaries import TimelineStateMachine
-from microos.monitor import _inventory as inventory
+from microos.monitor._inventory import state_machine as inventory
 from microos.raft import sessions
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry

@@ -4,7 +4,7 @@
 
 To its peers, a starved node looks like a hung process, a broken network path or a slow disk. Only
 the node itself can tell the difference, and it may be too slow to respond to a query, so it gossips
-what it knows (`monitor/_cpu_rules.py`).
+what it knows (`monitor/_rules/cpu.py`).
 
 Late timers are used instead of Linux's scheduler statistics because they work on every platform,
 and also reveal a hypervisor that withholds the CPU and a tool that throttles with SIGSTOP.

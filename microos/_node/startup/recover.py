@@ -25,7 +25,7 @@ from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.errors import StorageError
 from microos.event._log.loss_report import describe_chunk
-from microos.monitor._inventory import ReplacedHistory
+from microos.monitor._inventory.state_machine import ReplacedHistory
 from microos.settings import Settings
 
 

@@ -1481,7 +1481,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="gives-platform-events-an-id-per-node",
         breaks="A new leader publishes the last minute's platform events a second time.",
-        module="microos.monitor._platform_events",
+        module="microos.monitor._events.platform_events",
         text='self._add(topic, key, value, f"{id:x}")',
         replacement='self._add(topic, key, value, f"{id:x}.{self._kernel.local.name}")',
         scenario="platform_events",
@@ -1490,7 +1490,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="forgets-platform-events-while-following",
         breaks="The changes that a leader hasn't published when it fails are never published.",
-        module="microos.monitor._platform_events",
+        module="microos.monitor._events.platform_events",
         text="        self._queue = others\n",
         replacement="        self._queue = others if leads else deque()\n",
         scenario="platform_events",

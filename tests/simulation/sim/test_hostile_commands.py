@@ -24,7 +24,7 @@ from microos.event._record import EventRecord
 from microos.kv._durable import state_machine as durable
 from microos.kv._engines.primaries import TimelineStateMachine
 from microos.kv._memory import losses
-from microos.monitor import _inventory as inventory
+from microos.monitor._inventory import state_machine as inventory
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import EntryKind, LogCommand, RaftEntry
 from microos.raft.sessions import OpenSession, SystemCommand

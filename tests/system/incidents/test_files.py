@@ -68,7 +68,7 @@ def test_the_commands_in_alert_runbooks_parse() -> None:
 def test_the_rules_use_only_metrics_and_checks_that_exist() -> None:
     expressions = " ".join(rule["expr"] for rule in rules())
     sources = "".join(
-        path.read_text("utf-8") for path in DEPLOY.parent.glob("microos/monitor/_*_rules.py")
+        path.read_text("utf-8") for path in DEPLOY.parent.glob("microos/monitor/_rules/*.py")
     )
     checks = "|".join(re.findall(r'check(?:=|!~)"([^"]+)"', expressions)).split("|")
 

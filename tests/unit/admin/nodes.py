@@ -59,8 +59,8 @@ from microos.kv._bucket import ConsistencyLevel, Item
 from microos.kv._kv import KvStatistics
 from microos.log._logs import LogQueryResult
 from microos.monitor._checks import CheckResult
-from microos.monitor._inventory import Outage
-from microos.monitor._reports import ClusterChecks, Readiness, ServiceHealth
+from microos.monitor._evidence.reports import ClusterChecks, Readiness, ServiceHealth
+from microos.monitor._inventory.state_machine import Outage
 from microos.ring.epochs import DecommissionReason, RingState
 from microos.ring.ring import SLOTS, ReplicaOwner, Ring, RingMember
 from microos.router._selection import InstanceSelector

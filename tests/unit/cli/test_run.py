@@ -14,7 +14,7 @@ import pytest
 from microos._cli.dev import _needs_reload
 from microos._cli.run import _WorkerPool
 from microos._cli.supervisor import Worker
-from microos.monitor._symptoms import REPORTED_EVENTS
+from microos.monitor._evidence.symptoms import REPORTED_EVENTS
 from tests.support import terminal
 
 

@@ -256,7 +256,7 @@ def test_a_forgotten_group_is_named_and_stops_holding_after_a_week(
     for module in ("state_machine", "node_groups"):
         monkeypatch.setattr(f"microos.event._groups.{module}.CHECK_INTERVAL", 10.0)
     monkeypatch.setattr("microos.event._groups.state_machine.ABANDONED_AFTER", 100 * 10**6)
-    monkeypatch.setattr("microos.monitor._event_rules.DAY", 15.0)
+    monkeypatch.setattr("microos.monitor._rules.event.DAY", 15.0)
     mailer = Handler("mailer")
 
     async def scenario(cluster: Cluster) -> None:
@@ -306,7 +306,7 @@ def test_a_suspension_does_not_count_toward_the_week_of_a_group() -> None:
 def test_downtime_does_not_count_toward_the_time_for_which_a_loss_is_reported(
     reader: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos.monitor._snapshot.DATA_LOSS_WINDOW", 120.0)
+    monkeypatch.setattr("microos.monitor._evidence.snapshot.DATA_LOSS_WINDOW", 120.0)
     auditor = Handler("auditor", "order.placed.dlq")
 
     async def losses(node: microos.Node) -> set[str]:

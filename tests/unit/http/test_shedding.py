@@ -31,7 +31,7 @@ from microos._node.internals import features_of
 from microos.http import create_app
 from microos.integrations import starlette
 from microos.integrations.django.apps import MIDDLEWARE, SHEDDING_MIDDLEWARE
-from microos.monitor._symptoms import REPORTED_EVENTS
+from microos.monitor._evidence.symptoms import REPORTED_EVENTS
 from tests.support.django_project import configure_django
 from tests.support.log_events import logged_fields
 from tests.support.processes import TIMEOUT

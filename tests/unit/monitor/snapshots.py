@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from microos._kernel.membership.ring_membership import RingAdvert
 from microos.event._groups.info import GroupInfo
 from microos.metrics._traffic import CallStatistics
-from microos.monitor._reachability import ReachabilityReport
-from microos.monitor._reports import ServiceHealth
-from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
-from microos.monitor._usage import ResourceUsage
+from microos.monitor._evidence.reports import ServiceHealth
+from microos.monitor._evidence.snapshot import ClusterSnapshot, NodeSnapshot
+from microos.monitor._evidence.usage import ResourceUsage
+from microos.monitor._network.reachability import ReachabilityReport
 from tests.unit.admin.nodes import FakeNode
 
 NOW = 1_000_000.0

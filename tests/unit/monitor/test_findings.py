@@ -21,11 +21,11 @@ from microos.kv._durable.store import DurableUsage
 from microos.log._recent import LogLine, recent
 from microos.monitor import Finding
 from microos.monitor._evaluator import diagnose
-from microos.monitor._reachability import PathResult, ReachabilityReport
-from microos.monitor._recent_calls import RecentCalls
-from microos.monitor._reports import ServiceHealth
-from microos.monitor._snapshot import ClusterSnapshot
-from microos.monitor._symptoms import Symptoms, read_symptoms, reported_lines
+from microos.monitor._evidence.recent_calls import RecentCalls
+from microos.monitor._evidence.reports import ServiceHealth
+from microos.monitor._evidence.snapshot import ClusterSnapshot
+from microos.monitor._evidence.symptoms import Symptoms, read_symptoms, reported_lines
+from microos.monitor._network.reachability import PathResult, ReachabilityReport
 from microos.raft.sessions import CLUSTER_VERSION
 from tests.support.scenarios.kv import ready
 from tests.support.simulator.scenario import Cluster, run_cluster
@@ -397,7 +397,7 @@ def test_an_ignored_config_value_is_reported_until_it_is_corrected() -> None:
 
 def test_the_guide_lists_every_check() -> None:
     root = Path(microos.__file__).parent
-    rules = "".join(path.read_text("utf-8") for path in root.glob("monitor/_*_rules.py"))
+    rules = "".join(path.read_text("utf-8") for path in root.glob("monitor/_rules/*.py"))
     guide = (root.parent / "docs/packages/monitor.md").read_text("utf-8")
     table = guide.partition("| Check | Level |")[2].partition("\n\n")[0]
 

@@ -11,7 +11,7 @@ from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._base import limits
 from microos.errors import RejectedError
-from microos.monitor._inventory import (
+from microos.monitor._inventory.state_machine import (
     RESTART_GRACE,
     ExpectedService,
     InventoryStateMachine,

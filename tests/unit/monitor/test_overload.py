@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from microos.monitor._evaluator import diagnose
-from microos.monitor._recent_calls import RecentCalls, Series
-from microos.monitor._reports import ServiceHealth
-from microos.monitor._snapshot import ClusterSnapshot
+from microos.monitor._evidence.recent_calls import RecentCalls, Series
+from microos.monitor._evidence.reports import ServiceHealth
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from tests.unit.monitor.snapshots import HEALTHY, calls, node
 
 

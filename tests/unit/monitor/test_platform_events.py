@@ -9,7 +9,7 @@ import pytest
 import microos
 from microos._base.encoding.codec import encode
 from microos.errors import LimitError, MicroosError, UnavailableError
-from microos.monitor._own_events import REPORT, SCRIPT_DURATION_MAX, OwnEvent
+from microos.monitor._events.own_events import REPORT, SCRIPT_DURATION_MAX, OwnEvent
 from microos.service import Service
 from tests.support.scenarios.joining import SETTINGS, form_cluster, join_client
 from tests.support.simulator.scenario import Cluster, run_cluster

@@ -8,9 +8,14 @@ from msgspec.structs import replace
 from microos._base.encoding.codec import encode
 from microos._kernel.net.reachability import TcpResult
 from microos.discovery import Address, BootId, GossipMember, Incarnation, MemberState, NodeId
-from microos.monitor._network_rules import diagnose_paths
-from microos.monitor._reachability import TARGETS_MAX, PathResult, ReachabilityReport, read_reports
-from microos.monitor._snapshot import STARTUP_GRACE
+from microos.monitor._evidence.snapshot import STARTUP_GRACE
+from microos.monitor._network.reachability import (
+    TARGETS_MAX,
+    PathResult,
+    ReachabilityReport,
+    read_reports,
+)
+from microos.monitor._rules.network import diagnose_paths
 from tests.support.scenarios.reachability import CALLER, run, start_members
 from tests.support.simulator.scenario import Cluster
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from microos._node.internals import features_of
-from microos.monitor._reachability import ReachabilityReport
+from microos.monitor._network.reachability import ReachabilityReport
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim

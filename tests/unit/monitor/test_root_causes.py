@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from microos._base.types import Address
 from microos._kernel.net.reachability import TcpResult
 from microos.monitor._evaluator import diagnose
-from microos.monitor._inventory import Outage
-from microos.monitor._reachability import PathResult, ReachabilityReport
-from microos.monitor._recent_calls import RecentCalls
-from microos.monitor._snapshot import ClusterSnapshot
+from microos.monitor._evidence.recent_calls import RecentCalls
+from microos.monitor._evidence.snapshot import ClusterSnapshot
+from microos.monitor._inventory.state_machine import Outage
+from microos.monitor._network.reachability import PathResult, ReachabilityReport
 from tests.unit.monitor.snapshots import HEALTHY, NOW, calls, changed, group, own
 
 FAILING = RecentCalls({"shop.price": calls(*[0.01] * 20, errors=20)})

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from microos.event._parts import EventParts
-from microos.monitor._snapshot import DEADLINE_MARGIN, take_snapshot
+from microos.monitor._evidence.snapshot import DEADLINE_MARGIN, take_snapshot
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = pytest.mark.sim

@@ -28,7 +28,7 @@ from microos.event._log.state_machine import EventStateMachine
 from microos.kv._durable.state_machine import DurableNames, DurableStateMachine
 from microos.kv._engines.primaries import TimelineStateMachine
 from microos.kv._memory.losses import DataLossStateMachine
-from microos.monitor._inventory import InventoryStateMachine
+from microos.monitor._inventory.state_machine import InventoryStateMachine
 from microos.raft.composite import CompositeStateMachine
 from microos.raft.core import Raft
 from microos.raft.diagnostics import BecameLeader, CommitAdvanced

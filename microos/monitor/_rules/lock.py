@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from urllib.parse import urlencode
 
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import Finding, FindingLink, pluralize
-from microos.monitor._snapshot import ClusterSnapshot
 from microos.settings import SyncSettings
 from microos.sync._messages import LockUsage, lock_resource
 

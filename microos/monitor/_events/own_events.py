@@ -1,4 +1,4 @@
-"""The platform events about a node, which only that node can order (see `_platform_events.py`).
+"""The platform events about a node, which only that node can order (see `platform_events.py`).
 
     joined, services, health, breakers ─▶ on a member: its queue of platform events
                                        ─▶ on a client: sent to a member, which publishes them

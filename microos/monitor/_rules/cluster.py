@@ -12,9 +12,9 @@ from microos._base import limits
 from microos._base.telemetry.log_record import LogRecord
 from microos._base.types import is_loopback_host, region_of
 from microos.event._log.local import disk_reserve
+from microos.monitor._evidence.snapshot import ClusterSnapshot, NodeSnapshot
 from microos.monitor._findings import LISTED_NAMES_MAX, UNKNOWN_TIME, Finding, Level, format_names
-from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
-from microos.monitor._task_rules import QUOTA_CRITICAL
+from microos.monitor._rules.task import QUOTA_CRITICAL
 from microos.raft.sessions import CLUSTER_VERSION
 from microos.ring.ring import SLOTS
 

@@ -1,4 +1,4 @@
-"""Measures which nodes this one can reach, for the health evaluator (`_network_rules.py`).
+"""Measures which nodes this one can reach, for the health evaluator (`monitor/_rules/network.py`).
 
     evaluator ─▶ every node ─┬─▶ TCP tests (`_kernel/net/reachability.py`) ─▶ ReachabilityReport
                              └─▶ small and large UDP echoes ────────┘
@@ -25,7 +25,7 @@ from microos._kernel.net.reachability import LARGE_FRAME, TcpResult, check_tcp, 
 from microos.discovery._record import services_of
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import GossipMember, MemberState
-from microos.monitor._dial_back import DialBack, FailedDialBack
+from microos.monitor._network.dial_back import DialBack, FailedDialBack
 from microos.router._routing import Routing
 
 NETWORK_TEST_TIMEOUT = 2.0

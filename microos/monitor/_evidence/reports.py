@@ -29,10 +29,14 @@ from microos.discovery._registry import Registry
 from microos.gossip.members import MemberState
 from microos.kv._kv import Kv
 from microos.monitor._checks import CheckResult, CheckRunner
-from microos.monitor._inventory import Inventory
-from microos.monitor._reachability import ReachabilityReport, ReachabilityTester, read_reports
-from microos.monitor._symptoms import collect_symptoms, read_symptoms
-from microos.monitor._usage import ResourceUsage, UsageAndSymptoms, usage_from_metrics
+from microos.monitor._evidence.symptoms import collect_symptoms, read_symptoms
+from microos.monitor._evidence.usage import ResourceUsage, UsageAndSymptoms, usage_from_metrics
+from microos.monitor._inventory.state_machine import Inventory
+from microos.monitor._network.reachability import (
+    ReachabilityReport,
+    ReachabilityTester,
+    read_reports,
+)
 from microos.router._routing import Routing
 
 if TYPE_CHECKING:

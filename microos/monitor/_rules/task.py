@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from microos._base import limits
-from microos.monitor._event_rules import Backlog, is_falling_behind
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import Finding, FindingLink, format_names, pluralize
-from microos.monitor._snapshot import ClusterSnapshot
+from microos.monitor._rules.event import Backlog, is_falling_behind
 from microos.task._client.inspector import TaskReading
 from microos.task._queue.table import SHARE_OF_FREE_SPACE
 from microos.task._records.record import service_of

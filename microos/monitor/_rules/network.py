@@ -1,4 +1,4 @@
-"""The health rules for the network, which explain the nodes' test results (`_reachability.py`).
+"""The health rules for the network, which explain the nodes' test results (`monitor/_network/reachability.py`).
 
 reports ─▶ the likely cause of each failed path ─▶ one finding per cause, which lists the pairs
 """
@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from microos._base.types import Address
-from microos.monitor._dial_back import is_translated
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import LISTED_NAMES_MAX, Finding, Level, format_names
-from microos.monitor._reachability import PathResult, ReachabilityReport, without_targets
-from microos.monitor._snapshot import ClusterSnapshot
+from microos.monitor._network.dial_back import is_translated
+from microos.monitor._network.reachability import PathResult, ReachabilityReport, without_targets
 
 _OPEN_PORT = (
     "allow TCP and UDP to that port between these hosts; if the node is in a container or behind "

@@ -19,10 +19,10 @@ from msgspec.structs import replace
 
 from microos._kernel.membership.health import CpuSupply, health_of
 from microos.gossip.members import GossipMember, MemberState, listed_members
-from microos.monitor._cluster_rules import DEATH_WINDOW
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import Finding, format_names
-from microos.monitor._reachability import PathResult, ReachabilityReport
-from microos.monitor._snapshot import ClusterSnapshot
+from microos.monitor._network.reachability import PathResult, ReachabilityReport
+from microos.monitor._rules.cluster import DEATH_WINDOW
 
 _LIKELY_CONSEQUENCES = (
     "no_leader",

@@ -15,11 +15,11 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from microos.metrics._traffic import CallStatistics, application_of, service_of, service_total
-from microos.monitor._culprit_rules import EXPLAINED_MIN
+from microos.monitor._evidence.recent_calls import WINDOW_MAX, WINDOW_MIN, Series, within
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import LEVELS, Finding, FindingLink, format_names
-from microos.monitor._recent_calls import WINDOW_MAX, WINDOW_MIN, Series, within
-from microos.monitor._service_rules import ERRORS_CRITICAL
-from microos.monitor._snapshot import ClusterSnapshot
+from microos.monitor._rules.culprit import EXPLAINED_MIN
+from microos.monitor._rules.service import ERRORS_CRITICAL
 
 CERTAIN_FAILURES = 20
 """Fewer calls than this may all have met an overloaded service by chance."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from microos.discovery._eligibility import CRITICAL, NO_SHARE
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import Finding, format_names
-from microos.monitor._snapshot import ClusterSnapshot
 from microos.sync._messages import LEADERS
 from microos.task._records.record import service_of
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from microos._peering.status import PeeringStatus
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import Finding, format_names
-from microos.monitor._snapshot import ClusterSnapshot
 
 
 def check_peerings(snapshot: ClusterSnapshot) -> Iterator[Finding]:

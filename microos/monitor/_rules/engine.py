@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from microos._base.addresses.urls import engine_kind
+from microos.monitor._evidence.snapshot import ClusterSnapshot, NodeSnapshot
 from microos.monitor._findings import Finding, format_names
-from microos.monitor._snapshot import ClusterSnapshot, NodeSnapshot
 
 
 class _EngineFailure(NamedTuple):

@@ -1,4 +1,4 @@
-"""Keeps the inventory (`_inventory.py`) in step with gossip while this node is the leader.
+"""Keeps the inventory (`state_machine.py`) in step with gossip while this node is the leader.
 
 The recorder holds no state that matters: it compares the two and commits the difference, so a new
 leader simply carries on. It sleeps until something changes.
@@ -20,7 +20,7 @@ from microos._kernel.membership.ring_membership import NO_ADVERT, advert_of
 from microos.discovery._discovery import Discovery
 from microos.errors import MicroosError
 from microos.gossip.members import MemberState
-from microos.monitor._inventory import (
+from microos.monitor._inventory.state_machine import (
     RESTART_GRACE,
     ExpectedService,
     ExpectedVoter,

@@ -12,6 +12,8 @@ from msgspec.structs import replace
 
 from microos.discovery._instance import Instance
 from microos.metrics._traffic import service_of, service_total
+from microos.monitor._evidence.recent_calls import WINDOW_MAX, within
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import (
     LEVELS,
     Finding,
@@ -20,8 +22,6 @@ from microos.monitor._findings import (
     instance_link,
     subject_link,
 )
-from microos.monitor._recent_calls import WINDOW_MAX, within
-from microos.monitor._snapshot import ClusterSnapshot
 from microos.router._health.outliers import Ejection
 from microos.router._splits.rollback import ALL_ENDPOINTS, Rollback
 

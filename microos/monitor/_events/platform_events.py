@@ -14,7 +14,7 @@
 `node` and `by` are node names.
 
 A node publishes its own event when it joins, when it becomes the leader, and when one of its
-services or circuit breakers changes state. A client has a member do that (`_own_events.py`). All
+services or circuit breakers changes state. A client has a member do that (`own_events.py`). All
 other events are observed by every member but published only by the leader:
 
     event ─▶ each node's queue ─▶ on the leader: published
@@ -44,7 +44,7 @@ from microos.errors import LimitError, MicroosError, UnavailableError
 from microos.event._log.state_machine import EventStateMachine
 from microos.event._writer import EventWriter
 from microos.gossip.members import GossipMember, MemberState
-from microos.monitor._own_events import (
+from microos.monitor._events.own_events import (
     BATCH_SIZE,
     QUEUE_MAX,
     QUEUE_TTL,

@@ -42,13 +42,13 @@ from microos.kv._kv import Kv
 from microos.kv._memory.losses import DataLoss
 from microos.metrics._history import History
 from microos.monitor._checks import CheckResult
-from microos.monitor._crashes import MemberCrashes
-from microos.monitor._inventory import Inventory, Outage, ReplacedHistory
-from microos.monitor._reachability import ReachabilityReport
-from microos.monitor._recent_calls import RecentCalls, recent_calls
-from microos.monitor._reports import HealthReports, ServiceHealth
-from microos.monitor._symptoms import Symptoms, read_symptoms
-from microos.monitor._usage import ResourceUsage, UsageAndSymptoms
+from microos.monitor._evidence.crashes import MemberCrashes
+from microos.monitor._evidence.recent_calls import RecentCalls, recent_calls
+from microos.monitor._evidence.reports import HealthReports, ServiceHealth
+from microos.monitor._evidence.symptoms import Symptoms, read_symptoms
+from microos.monitor._evidence.usage import ResourceUsage, UsageAndSymptoms
+from microos.monitor._inventory.state_machine import Inventory, Outage, ReplacedHistory
+from microos.monitor._network.reachability import ReachabilityReport
 from microos.ring.ring import SLOTS, Ring
 from microos.router._routes import rolled_back
 from microos.router._splits.rollback import Rollback

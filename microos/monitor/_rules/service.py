@@ -11,6 +11,8 @@ from urllib.parse import quote
 from microos._base.types import region_of
 from microos.discovery._instance import Instance
 from microos.metrics._traffic import CallStatistics, service_of, service_total
+from microos.monitor._evidence.recent_calls import WINDOW_MAX, Series, latest
+from microos.monitor._evidence.snapshot import RECENT_WINDOW, ClusterSnapshot, NodeSnapshot
 from microos.monitor._findings import (
     Finding,
     FindingLink,
@@ -19,8 +21,6 @@ from microos.monitor._findings import (
     pluralize,
     subject_link,
 )
-from microos.monitor._recent_calls import WINDOW_MAX, Series, latest
-from microos.monitor._snapshot import RECENT_WINDOW, ClusterSnapshot, NodeSnapshot
 
 CRASHES_MIN = 4
 """A service is in a crash loop if this many of its processes have died within `RECENT_WINDOW`, and

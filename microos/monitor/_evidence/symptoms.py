@@ -20,7 +20,7 @@ from microos.config._value import DeclaredValues
 from microos.errors import NoQuorumError, RemoteProtocolError
 from microos.kv._kv import Kv
 from microos.log._recent import LogLine, LogQuery, recent
-from microos.monitor._reachability import MISSING_WINDOW
+from microos.monitor._network.reachability import MISSING_WINDOW
 from microos.router._health.outliers import Ejection
 from microos.router._routing import Routing
 

@@ -9,7 +9,7 @@
 | a process that has stopped | `network_path` |
 
 A finding is only omitted while its cause is reported, or is known to have just ended. CPU
-starvation is a cause of a different kind, which makes other rules misfire (`_cpu_rules.py`).
+starvation is a cause of a different kind, which makes other rules misfire (`cpu.py`).
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from microos.monitor._evidence.recent_calls import WINDOW_MIN
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import Finding, format_names
-from microos.monitor._reachability import without_targets
-from microos.monitor._recent_calls import WINDOW_MIN
-from microos.monitor._snapshot import ClusterSnapshot
+from microos.monitor._network.reachability import without_targets
 from microos.task._records.record import service_of
 
 ROOT_CHECKS = ("no_leader", "service_down")

@@ -10,8 +10,8 @@ from microos.event._groups.info import GroupInfo
 from microos.event._groups.lag import LAG_MAX
 from microos.event._log.kept import share_advice
 from microos.event._store import GAP_ADVICE
+from microos.monitor._evidence.snapshot import ClusterSnapshot
 from microos.monitor._findings import Finding, Level, format_names, pluralize
-from microos.monitor._snapshot import ClusterSnapshot
 
 CATCH_UP_TIME = 300.0
 """A group isn't reported while it reduces its backlog fast enough to clear it in these seconds."""

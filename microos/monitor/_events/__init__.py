@@ -1,0 +1,1 @@
+"""Publishes the cluster's changes to the event log."""

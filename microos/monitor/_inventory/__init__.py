@@ -1,0 +1,1 @@
+"""The replicated list of the services and voters that should be running."""

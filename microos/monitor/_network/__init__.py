@@ -1,0 +1,1 @@
+"""Tests which nodes can reach each other, at startup and on request."""
