@@ -1,4 +1,25 @@
-"""Health checks and monitoring of services and nodes, available as `node.monitor`."""
+"""Health checks and monitoring of services and nodes, available as `node.monitor`.
+
+Source layout
+=============
+
+Each floor imports only from those below it, even for type checking. `make lint` enforces that.
+
+    _monitor.py            `node.monitor`
+    _health_endpoints.py   answers load balancers and rollouts
+    _events/               publishes the cluster's changes as events
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _evaluator.py          takes a snapshot and applies the rules, for `microos doctor`
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _rules/                pure functions from a snapshot to findings, by subject
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _evidence/             what each node reports, and the snapshot that collects it
+    _findings.py           the results of the rules
+    ──────────────────────────────────────────────────────────────────────────────────────────
+    _checks.py             the application's own health checks
+    _inventory/            the services and voters that should be running
+    _network/              tests which nodes can reach each other
+"""
 
 from typing import TYPE_CHECKING
 

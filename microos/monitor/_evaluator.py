@@ -1,7 +1,7 @@
 """The health evaluator, which feeds `doctor`, the console, the HTTP API and the metrics.
 
-    request ─▶ snapshot (`_evidence/snapshot.py`) ─┬─▶ rules (`_*_rules.py`) ─▶ findings, most urgent first
-               latest network test ──────┘
+    request ─▶ snapshot (`_evidence/`) ─┬─▶ rules (`_rules/`) ─▶ findings, most urgent first
+               latest network test ─────┘
 
 Each rule is a pure function of the snapshot. Rules run only on demand, and requests that
 arrive close together share one evaluation. Testing the network costs every node a dozen TLS

@@ -52,7 +52,7 @@ EVENT_MESSAGES = {
     "service.disappeared": ("{service} deregistered from {node}", "#/services"),
     "service.health": ("Health of {service} on {node} changed to {health}", "#/services/{service}"),
 }
-"""The message and link templates for each event that `monitor/_events/platform_events.py` publishes."""
+"""The message and link templates for each event of `monitor/_events/platform_events.py`."""
 
 WARNING_EVENTS = ("breaker.opened", "lock.lost", "member.died", "service.disappeared")
 

@@ -106,7 +106,7 @@ class NodeReadiness:
         self.disk_problem = ""
         """Why this node can't create its Raft log (a full or failed disk), or an empty string."""
         self.unreachable = ""
-        """Why peers can't connect to this node (`monitor/_network/dial_back.py`), or an empty string."""
+        """Why peers can't connect to this node (`monitor/_network/dial_back.py`), or empty."""
 
     def add_condition(self, missing: Callable[[], str]) -> None:
         """Add a condition that `Node.wait_ready()` and the readiness endpoint wait for.

@@ -150,7 +150,7 @@ class HealthAnnouncer:
             self._announce(failing=failing, is_hint=True)
 
     def set_has_events(self) -> None:
-        """Announce that this client takes part in platform events (`monitor/_events/own_events.py`)."""
+        """Announce that this client takes part in platform events (`monitor/_events/`)."""
         self._announce(has_events=True)
 
     def set_process(self, role: str) -> None:

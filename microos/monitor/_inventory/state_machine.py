@@ -1,6 +1,6 @@
 """State machine 12, the inventory: the services and voters that should be running.
 
-    gossip ─▶ what is running ─┬─▶ leader (`recorder.py`) ─▶ log ─▶ what should be
+    gossip ─▶ what is running ─┬─▶ leader (`recorder.py`) ────────────▶ log ─▶ what should be
                                └─▶ every node: should be, but isn't ◀──────────┘
 
 Gossip decides whether something is down, so outages are reported without a quorum. The log

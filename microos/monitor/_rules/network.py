@@ -1,4 +1,4 @@
-"""The health rules for the network, which explain the nodes' test results (`monitor/_network/reachability.py`).
+"""The health rules for the network, which explain the nodes' test results (`monitor/_network/`).
 
 reports ─▶ the likely cause of each failed path ─▶ one finding per cause, which lists the pairs
 """
