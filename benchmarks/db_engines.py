@@ -51,8 +51,8 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import microos.aio
-from microos.db._backend import NEVER
-from microos.db._search_engine import _hash
+from microos.db._backends.backend import NEVER
+from microos.db._backends.search_engine import _hash
 from tests.support.servers.databases import running
 from tests.support.servers.programs import extend_path
 

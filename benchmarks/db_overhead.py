@@ -46,7 +46,7 @@ from _harness import (
     worker,
 )
 
-from microos.db._backend import NEVER, RowWrite, StoredRow, open_backend
+from microos.db._backends.backend import NEVER, RowWrite, StoredRow, open_backend
 from tests.support.servers.databases import running
 from tests.support.servers.programs import extend_path
 

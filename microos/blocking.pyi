@@ -28,9 +28,9 @@ from microos.config._config import ConfigItem, ConfigVersion
 from microos.config._layers import ConfigSource
 from microos.config._secrets import SecretsMode
 from microos.config._value import ConfigErrorDetail
-from microos.db._backend import FieldKind
+from microos.db._backends.backend import FieldKind
 from microos.db._databases import ServedBy
-from microos.db._session_outbox import Outbox
+from microos.db._outbox.session import Outbox
 from microos.db._table import Page, Record
 from microos.discovery._discovery import Heartbeat
 from microos.discovery._instance import Instance, InstanceChange

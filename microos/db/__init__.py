@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos.db._backend import (
+    from microos.db._backends.backend import (
         DatabaseBackend,
         FieldCondition,
         FieldKind,
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     )
     from microos.db._copy import copy_database
     from microos.db._databases import Databases, ServedBy
-    from microos.db._outbox_table import outbox_table
-    from microos.db._session_outbox import Outbox
+    from microos.db._outbox.session import Outbox
+    from microos.db._outbox.table import outbox_table
     from microos.db._table import Page, Record, Table
     from microos.kv._iterators import Scan
 

@@ -5,8 +5,8 @@ copy has been verified. No node uses a database with that mark, so all records i
 another attempt may discard them.
 
 A copy's ID is that of its source, followed by a dot and a suffix. The cluster lets such a successor
-take over its source's name, unless the source has taken a write since (`db/_copy_fence.py`), and
-from then on refuses the source (`db/_service.py`). Until then, the source can still be served, so a
+take over its source's name, unless the source has taken a write since (`db/_serving/copy_fence.py`), and
+from then on refuses the source (`db/_serving/service.py`). Until then, the source can still be served, so a
 copy can also be a backup.
 """
 
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
-from microos.db._backend import (
+from microos.db._backends.backend import (
     VERSION_MASK,
     DatabaseBackend,
     FieldKinds,
@@ -30,11 +30,11 @@ from microos.db._backend import (
     open_backend,
     url_text,
 )
-from microos.db._catalog import UNFINISHED_COPY, Catalog, batches, is_copy_of, pages
-from microos.db._copy_fence import announce_copy, closed_to_writers, id_of_copy
-from microos.db._fields import IndexedFields
-from microos.db._outbox import OWNER_ROW
-from microos.db._outbox import SCHEMA as OUTBOX
+from microos.db._outbox.relay import OWNER_ROW
+from microos.db._outbox.relay import SCHEMA as OUTBOX
+from microos.db._records.fields import IndexedFields
+from microos.db._serving.catalog import UNFINISHED_COPY, Catalog, batches, is_copy_of, pages
+from microos.db._serving.copy_fence import announce_copy, closed_to_writers, id_of_copy
 from microos.errors import ConflictError, RejectedError, UncertainError
 
 

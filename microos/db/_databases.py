@@ -26,10 +26,10 @@ from microos._base.security.access import acting_as, actor
 from microos._kernel.execution.handle import Handle, any_thread, in_caller, in_node
 from microos._kernel.kernel import Kernel
 from microos.config._config import Config
-from microos.db._backend import FieldKind, url_text
-from microos.db._outbox_owners import OutboxOwners
-from microos.db._outbox_tasks import WaitingTasks
-from microos.db._session_outbox import Outbox
+from microos.db._backends.backend import FieldKind, url_text
+from microos.db._outbox.owners import OutboxOwners
+from microos.db._outbox.session import Outbox
+from microos.db._outbox.tasks import WaitingTasks
 from microos.db._table import Table
 from microos.discovery._discovery import Discovery
 from microos.errors import (
@@ -48,7 +48,7 @@ from microos.sync._leader_task import LeaderTask, LeaderTasks
 from microos.task._client.store import TaskStore
 
 if TYPE_CHECKING:
-    from microos.db._service import Assignments, ServedDatabase
+    from microos.db._serving.service import Assignments, ServedDatabase
 
 T = TypeVar("T")
 
@@ -286,7 +286,7 @@ class Databases(Handle):
 
         # Reserve the name before the first checkpoint, so that a concurrent call is rejected.
         self._reserved_names.add(name)
-        from microos.db._service import ServedDatabase, build_database_service
+        from microos.db._serving.service import ServedDatabase, build_database_service
 
         database = ServedDatabase(
             self._kernel,
@@ -414,7 +414,7 @@ class Databases(Handle):
         """Return the `ApplicationOutbox` through which the relay reads an application's table."""
         # Importing SQLAlchemy and a driver takes a while, so keep it off the event loop.
         in_thread = self._kernel.runtime.work
-        module = await in_thread(partial(import_module, "microos.db._outbox_table"))
+        module = await in_thread(partial(import_module, "microos.db._outbox.table"))
         store = await in_thread(
             partial(module.ApplicationOutbox, self._owners, sqlalchemy_engine, table)
         )
@@ -491,7 +491,7 @@ class Databases(Handle):
                 )
             return {other: assignment for other, assignment in current.items() if other != name}
 
-        from microos.db._service import assignments
+        from microos.db._serving.service import assignments
 
         await self._primary_check(name).accept(timeout)
         await assignments(self._config).update(unassign, timeout=timeout)

@@ -27,9 +27,9 @@ from microos._base.python.arguments import require_seconds, require_str
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._base.values.shapes import Shape, members_of
 from microos._kernel.execution.handle import Handle, any_thread, in_caller
-from microos.db._backend import NEVER, FieldKind, StoredRow
-from microos.db._defaults import declared_defaults, default_of, json_value
-from microos.db._messages import (
+from microos.db._backends.backend import NEVER, FieldKind, StoredRow
+from microos.db._records.defaults import declared_defaults, default_of, json_value
+from microos.db._records.messages import (
     HAS_UNKNOWN_FIELDS,
     NAME,
     FieldDefault,

@@ -86,16 +86,16 @@ OPTIONAL = (
     ),
     *(
         "microos.trace._otel",
-        "microos.db._sql_connections",
-        "microos.db._sql",
-        "microos.db._outbox_owner_view",
-        "microos.db._outbox_table",
+        "microos.db._backends.sql_connections",
+        "microos.db._backends.sql",
+        "microos.db._outbox.owner_view",
+        "microos.db._outbox.table",
     ),
-    *("microos.db._cassandra", "microos.db._opensearch"),
+    *("microos.db._backends.cassandra", "microos.db._backends.opensearch"),
     *("microos.kv._engines.memcached", "microos.kv._engines.redis"),
     *("microos.kv._engines.redis_connections", "microos.kv._engines.redis_sentinel"),
     *("microos.kv._engines.postgresql", "microos.kv._engines.postgresql_connections"),
-    *("microos.db._elasticsearch", "microos.db._search_engine"),
+    *("microos.db._backends.elasticsearch", "microos.db._backends.search_engine"),
 )
 """Modules that need an extra."""
 

@@ -131,8 +131,8 @@ def test_an_optional_distribution_has_one_importer_in_each_package() -> None:
             {
                 "microos._kernel.net.http_client",
                 "microos._kernel.net.tls",
-                "microos.db._cassandra",
-                "microos.db._elasticsearch",
+                "microos.db._backends.cassandra",
+                "microos.db._backends.elasticsearch",
                 "microos.kv._engines.redis_connections",
             },
         ),

@@ -13,7 +13,7 @@ from microos._base.python.arguments import require_str
 from microos._cli import daemon, dev, recover, run
 from microos._cli.commands import run as run_command
 from microos._kernel.net.http_client import parse_url
-from microos.db._address import parse_address
+from microos.db._backends.address import parse_address
 from microos.integrations._frameworks import public_response
 
 SECRET = "tulip-7"

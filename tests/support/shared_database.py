@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
-from microos.db._backend import BUILTIN_BACKENDS
+from microos.db._backends.backend import BUILTIN_BACKENDS
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from tests.support.third_party_database import Dictionary
 

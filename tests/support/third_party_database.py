@@ -7,7 +7,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from microos.db._backend import FieldKinds, FieldValue, RowQuery, RowWrite, StoredRow
+from microos.db._backends.backend import FieldKinds, FieldValue, RowQuery, RowWrite, StoredRow
 from microos.errors import MicroosError
 
 OPERATORS = {

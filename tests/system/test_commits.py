@@ -14,7 +14,14 @@ import sqlalchemy as sa
 
 from microos import blocking
 from microos.db import outbox_table
-from microos.db._backend import MUST_NOT_EXIST, NEVER, RowQuery, RowWrite, StoredRow, open_backend
+from microos.db._backends.backend import (
+    MUST_NOT_EXIST,
+    NEVER,
+    RowQuery,
+    RowWrite,
+    StoredRow,
+    open_backend,
+)
 from microos.errors import MicroosError, RejectedError, UnavailableError, UncertainError
 from microos.kv._engines.backend import BackendWrite
 from microos.kv._engines.client import open_bucket_backend

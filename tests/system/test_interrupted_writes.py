@@ -241,7 +241,7 @@ def java_database(name: str, request: pytest.FixtureRequest, stack: ExitStack) -
     proxy, url = stack.enter_context(proxied(server))
     path = "/interrupted"  # The server is shared, and a node gives its database an ID permanently.
     if name == "cassandra":
-        from microos.db._cassandra import CassandraBackend
+        from microos.db._backends.cassandra import CassandraBackend
 
         replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}"
         with closing(CassandraBackend(server.url, 1)) as admin:
@@ -363,7 +363,7 @@ def test_the_outcome_of_an_interrupted_write_matches_what_was_stored(
     name: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The messages of a health check would be counted as steps.
-    monkeypatch.setattr("microos.db._service.CHECK_INTERVAL", 1e6)
+    monkeypatch.setattr("microos.db._serving.service.CHECK_INTERVAL", 1e6)
     monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 1e6)
     verdicts: Counter[str] = Counter()
 

@@ -26,7 +26,7 @@ import sqlalchemy as sa
 
 from microos import blocking
 from microos.db import copy_database, outbox_table
-from microos.db._cassandra import CassandraBackend
+from microos.db._backends.cassandra import CassandraBackend
 from microos.errors import RejectedError, SettingsError, UnavailableError, UncertainError
 from tests.support import processes
 from tests.support.app import PATIENCE, SETTINGS
@@ -351,7 +351,7 @@ def test_an_outage_or_a_failover_is_never_a_rejection(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO")
-    monkeypatch.setattr("microos.db._service.CHECK_INTERVAL", 0.2)
+    monkeypatch.setattr("microos.db._serving.service.CHECK_INTERVAL", 0.2)
     monkeypatch.setattr("microos._kernel.observability.engines.PING_INTERVAL", 0.2)
     with contextmanager(SETUPS[name])(name, request) as (url, faults), opened(url) as store:
         # Creating a table or a topic takes longer than `TIMEOUT`, and may need several attempts.

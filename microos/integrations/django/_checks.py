@@ -85,7 +85,7 @@ def check_outbox(**options: Any) -> list[checks.CheckMessage]:
         if alias is None or project_node._is_test():
             return []
         url, _ = url_and_table(alias)
-        import_module("microos.db._sql_connections").SQLConnections(url, size=1).close()
+        import_module("microos.db._backends.sql_connections").SQLConnections(url, size=1).close()
     except SettingsError:
         return []  # `check_settings` reports it.
     except (ImportError, ImproperlyConfigured, ValueError) as error:

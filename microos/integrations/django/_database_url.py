@@ -6,7 +6,7 @@ from os import PathLike
 from typing import Any
 from urllib.parse import parse_qsl
 
-from microos.db._sql_connections import sa
+from microos.db._backends.sql_connections import sa
 
 
 def database_url(connection: Any) -> sa.URL:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from microos._kernel.execution.portal.front_ends import front_ends_of
-from microos.db._session_outbox import topic_handle
+from microos.db._outbox.session import topic_handle
 from microos.event._topic_handle import checked_record
 from microos.integrations._frameworks import process_node
 from microos.integrations.django._outbox import opened_node, project_outbox

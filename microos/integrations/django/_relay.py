@@ -23,8 +23,8 @@ def url_and_table(alias: str) -> tuple[Any, Any]:
         ImportError: If SQLAlchemy isn't installed.
         ValueError: If the relay doesn't support the database.
     """
-    from microos.db._outbox_table import outbox_table
-    from microos.db._sql_connections import sa
+    from microos.db._backends.sql_connections import sa
+    from microos.db._outbox.table import outbox_table
     from microos.integrations.django._database_url import database_url
 
     return database_url(connections[alias]), outbox_table(sa.MetaData())

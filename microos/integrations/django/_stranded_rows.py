@@ -19,7 +19,7 @@ from microos._hosting.open import OpenNode
 from microos._kernel.execution.portal.front_ends import AdapterFactory
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos.db._outbox_owners import OutboxProblem
+from microos.db._outbox.owners import OutboxProblem
 from microos.integrations.django._project import outbox_alias
 
 TABLE = "microos_event_outbox"

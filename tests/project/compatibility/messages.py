@@ -15,7 +15,7 @@ import msgspec
 from msgspec import inspect
 
 from microos._kernel.net.wire import Channel
-from microos.db._outbox import _StoredEvent
+from microos.db._outbox.relay import _StoredEvent
 from microos.event import GroupInfo
 from microos.monitor import Finding
 from microos.raft.state_machine import TypedStateMachine

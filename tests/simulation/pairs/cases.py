@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import microos.testing
 from microos._base.failures.exceptions import leaves_of
-from microos.db._backend import BUILTIN_BACKENDS
+from microos.db._backends.backend import BUILTIN_BACKENDS
 from tests.simulation.pairs.circumstances import (
     EVENTS,
     EXCLUDED_PAIRS,

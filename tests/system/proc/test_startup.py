@@ -48,7 +48,7 @@ NOT_FOR_CLIENTS = (
     ),
     *("_kernel.formation.bootstrap", "_kernel.net.local"),
     "_kernel.storage.wal",
-    *("_node.backup", "db._service", "event._log.local", "kv._engines.bucket"),
+    *("_node.backup", "db._serving.service", "event._log.local", "kv._engines.bucket"),
     *("metrics._gather", "monitor._evaluator", "task._workers.worker"),
     *("raft.autopilot", "raft.bootstrap", "raft.core", "raft.log", "raft.messages"),
 )

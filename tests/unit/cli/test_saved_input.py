@@ -28,7 +28,7 @@ from microos._cli.target import CommandTarget
 from microos._contracts.document import format_contract
 from microos._kernel.net.certificates import ca_certificate
 from microos._kernel.net.http_client import _pem, check_ca
-from microos.db._backend import open_backend
+from microos.db._backends.backend import open_backend
 from microos.service._contract import describe
 from tests.support import terminal
 from tests.support.saving import PADDED_WAYS, WAYS

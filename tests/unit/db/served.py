@@ -10,7 +10,7 @@ import pytest
 
 import microos
 from microos.db import Table
-from microos.db._sql import SQLBackend
+from microos.db._backends.sql import SQLBackend
 from tests.support.shared_database import cursor_of
 
 SERVERS = [pytest.param(name, marks=pytest.mark.srv) for name in ("postgresql", "mariadb")]

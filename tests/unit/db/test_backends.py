@@ -24,10 +24,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from microos.db._backend import NEVER, FieldKinds, RowWrite, StoredRow, open_backend
-from microos.db._database import Database, WriteRequest
-from microos.db._errors import UncertainWriteError
-from microos.db._messages import FieldDefault, SearchRequest, SearchResponse, TableDefinition
+from microos.db._backends.backend import NEVER, FieldKinds, RowWrite, StoredRow, open_backend
+from microos.db._backends.errors import UncertainWriteError
+from microos.db._records.messages import (
+    FieldDefault,
+    SearchRequest,
+    SearchResponse,
+    TableDefinition,
+)
+from microos.db._serving.database import Database, WriteRequest
 from microos.errors import (
     ConflictError,
     LimitError,

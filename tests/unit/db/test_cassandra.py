@@ -15,11 +15,11 @@ import pytest
 from cassandra import OperationTimedOut
 from cassandra.cluster import NoHostAvailable
 
-from microos.db import _cassandra
-from microos.db._backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
-from microos.db._cassandra import CassandraBackend
-from microos.db._database import Database
-from microos.db._messages import SearchRequest, TableDefinition
+from microos.db._backends import cassandra as _cassandra
+from microos.db._backends.backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
+from microos.db._backends.cassandra import CassandraBackend
+from microos.db._records.messages import SearchRequest, TableDefinition
+from microos.db._serving.database import Database
 from microos.errors import RejectedError, UnauthorizedError, UnavailableError
 
 
@@ -114,7 +114,7 @@ def test_the_pass_over_a_table_of_format_6_resumes_on_another_node(
     backend._execute_each(insert, [[id, "{}", None] for id in "ab"])
     backend._execute_each(insert, [[id, '{"total":1}', 1] for id in "cdef"])
     monkeypatch.setattr(_cassandra, "FETCH_SIZE", 2)
-    monkeypatch.setattr("microos.db._catalog.CHECKPOINT_INTERVAL", 0)
+    monkeypatch.setattr("microos.db._serving.catalog.CHECKPOINT_INTERVAL", 0)
     scan_nulls = backend.scan_nulls
 
     def fail_after_a_page(*arguments: str) -> Iterator[Any]:

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from microos._base import limits
-from microos.db import _catalog, copy_database
-from microos.db._backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
-from microos.db._database import Database
-from microos.db._messages import FieldDefault, TableDefinition
-from microos.db._sql import SQLBackend
+from microos.db import copy_database
+from microos.db._backends.backend import NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
+from microos.db._backends.sql import SQLBackend
+from microos.db._records.messages import FieldDefault, TableDefinition
+from microos.db._serving import catalog as _catalog
+from microos.db._serving.database import Database
 from microos.errors import OverloadedError, RejectedError, UnavailableError
 
 OLD = TableDefinition("orders", {})
@@ -280,7 +281,7 @@ def test_large_records_are_filled_and_copied_in_small_batches(
         return write(self, writes)
 
     monkeypatch.setattr(SQLBackend, "write", note_size)
-    monkeypatch.setattr("microos.db._copy_fence.INTERVAL", 0.0)
+    monkeypatch.setattr("microos.db._serving.copy_fence.INTERVAL", 0.0)
     monkeypatch.setattr(limits, "DB_PAGE_BYTES", 2 * len(data))
 
     assert database.count(NEW, {"x": 1}) == 5

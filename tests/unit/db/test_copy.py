@@ -17,12 +17,12 @@ import trio
 
 import microos
 from microos.db import RowQuery, copy_database
-from microos.db import _service as service
-from microos.db._backend import open_backend
-from microos.db._database import Database
-from microos.db._errors import UncertainWriteError
-from microos.db._messages import TableDefinition
-from microos.db._sql import SQLBackend
+from microos.db._backends.backend import open_backend
+from microos.db._backends.errors import UncertainWriteError
+from microos.db._backends.sql import SQLBackend
+from microos.db._records.messages import TableDefinition
+from microos.db._serving import service
+from microos.db._serving.database import Database
 from microos.errors import ConflictError, OverloadedError, RejectedError, UnavailableError
 from tests.support.app import PATIENCE
 from tests.support.servers.databases import running

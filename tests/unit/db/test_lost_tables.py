@@ -10,8 +10,8 @@ import pytest
 import trio
 
 import microos
-from microos.db import _service as service
-from microos.db._sql import SQLBackend
+from microos.db._backends.sql import SQLBackend
+from microos.db._serving import service
 from microos.errors import RejectedError, UnavailableError
 from tests.support.processes import eventually
 from tests.support.servers.databases import running, running_pgbouncer, running_standby

@@ -15,12 +15,12 @@ from opensearchpy import OpenSearch
 
 from microos import blocking
 from microos._base.security.keyring import format_key
-from microos.db import _cassandra as cassandra_module
-from microos.db import _service as service
-from microos.db._backend import DatabaseBackend, open_backend
-from microos.db._cassandra import CassandraBackend
-from microos.db._database import Database
-from microos.db._messages import SearchRequest, TableDefinition
+from microos.db._backends import cassandra as cassandra_module
+from microos.db._backends.backend import DatabaseBackend, open_backend
+from microos.db._backends.cassandra import CassandraBackend
+from microos.db._records.messages import SearchRequest, TableDefinition
+from microos.db._serving import service
+from microos.db._serving.database import Database
 from microos.errors import ConflictError, RejectedError, UnavailableError
 from microos.settings import Settings
 from tests.support.app import SETTINGS

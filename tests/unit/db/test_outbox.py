@@ -39,10 +39,13 @@ from microos._base import limits
 from microos._base.process import test_runs
 from microos._base.security.access import Actor, Identity, on_behalf_of
 from microos._kernel.observability import engines
-from microos.db import _outbox_table, _outbox_tasks, _service, copy_database, outbox_table
-from microos.db._sql_connections import SQLConnections
-from microos.db._sql_identity import VerifiedConnections
-from microos.db._workers import DatabaseThreadPool
+from microos.db import copy_database, outbox_table
+from microos.db._backends.sql_connections import SQLConnections
+from microos.db._backends.sql_identity import VerifiedConnections
+from microos.db._backends.workers import DatabaseThreadPool
+from microos.db._outbox import table as _outbox_table
+from microos.db._outbox import tasks as _outbox_tasks
+from microos.db._serving import service as _service
 from microos.errors import (
     ConflictError,
     LimitError,
@@ -398,8 +401,8 @@ def test_nothing_is_lost_when_the_server_is_killed_under_load(
 def test_a_malformed_row_is_named_and_does_not_block_other_topics(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("microos.db._outbox.SLOW_POLL_INTERVAL", 0.2)
-    monkeypatch.setattr("microos.db._outbox.REPORT_INTERVAL", 0.0)
+    monkeypatch.setattr("microos.db._outbox.relay.SLOW_POLL_INTERVAL", 0.2)
+    monkeypatch.setattr("microos.db._outbox.relay.REPORT_INTERVAL", 0.0)
 
     async def main() -> None:
         async with open_node() as node, node.events.topic("paid").subscribe() as events:
@@ -461,7 +464,7 @@ def test_a_copy_replaces_a_sqlite_database(engine: sa.Engine, tmp_path: Path) ->
             before = await orders.search(total__lt=50, order_by="total", limit=100)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("microos.db._sql.SQLBackend.has_transactions", False)
+            patch.setattr("microos.db._backends.sql.SQLBackend.has_transactions", False)
             with pytest.raises(RejectedError, match="the target doesn't support the outbox"):
                 copy_database(source, engine.url)
         assert copy_database(source, engine.url) == {"microos_outbox": 1, "orders": 121}
@@ -478,7 +481,7 @@ def test_a_copy_replaces_a_sqlite_database(engine: sa.Engine, tmp_path: Path) ->
             assert (await anext(events)).key == "o-Ä"
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("microos.db._outbox.SLOW_POLL_INTERVAL", 0.2)
+        patch.setattr("microos.db._outbox.relay.SLOW_POLL_INTERVAL", 0.2)
         asyncio.run(main())
 
 

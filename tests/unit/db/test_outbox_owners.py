@@ -25,8 +25,9 @@ from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.local import runtime
 from microos._node.internals import features_of
 from microos._node.startup.recover import recover
-from microos.db import _outbox_owners, outbox_table
-from microos.db._outbox_tasks import id_prefix
+from microos.db import outbox_table
+from microos.db._outbox import owners as _outbox_owners
+from microos.db._outbox.tasks import id_prefix
 from microos.task import _handle
 from tests.support.processes import TIMEOUT, eventually
 from tests.support.servers.databases import running, running_standby

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import trio
 
-from microos.db import _service as service
-from microos.db._backend import NEVER, RowWrite, StoredRow, open_backend
-from microos.db._database import Database
-from microos.db._messages import TableDefinition
-from microos.db._sql import SQLBackend
+from microos.db._backends.backend import NEVER, RowWrite, StoredRow, open_backend
+from microos.db._backends.sql import SQLBackend
+from microos.db._records.messages import TableDefinition
+from microos.db._serving import service
+from microos.db._serving.database import Database
 from microos.errors import RejectedError, UnavailableError
 from tests.support.servers.databases import running
 from tests.support.servers.index_templates import rest

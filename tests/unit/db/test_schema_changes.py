@@ -156,7 +156,7 @@ async def test_a_default_that_depends_on_the_record_needs_a_rewrite() -> None:
 async def test_a_backend_that_ignores_defaults_rejects_the_search(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.delattr("microos.db._sql.SQLBackend.applies_defaults")
+    monkeypatch.delattr("microos.db._backends.sql.SQLBackend.applies_defaults")
     async with with_older_orders(DataclassOrder) as orders:
         assert await orders.count(state=State.PAID) == 0
         with pytest.raises(RejectedError, match="can't apply its default"):

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from microos.db import _opensearch
-from microos.db._backend import NEVER, open_backend
-from microos.db._database import Database
-from microos.db._messages import TableDefinition
+from microos.db._backends import opensearch as _opensearch
+from microos.db._backends.backend import NEVER, open_backend
+from microos.db._records.messages import TableDefinition
+from microos.db._serving.database import Database
 from microos.errors import RejectedError
 from tests.support.servers.index_templates import install_log_template, rest
 

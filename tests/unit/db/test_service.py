@@ -9,10 +9,10 @@ import pytest
 import trio
 
 import microos
-from microos.db import _service as service
-from microos.db._database import Database
-from microos.db._messages import TableDefinition
-from microos.db._sql import SQLBackend
+from microos.db._backends.sql import SQLBackend
+from microos.db._records.messages import TableDefinition
+from microos.db._serving import service
+from microos.db._serving.database import Database
 from microos.errors import RejectedError, UnavailableError
 
 

@@ -22,12 +22,12 @@ import trio
 
 from microos._base import limits
 from microos._base.security.keyring import format_key
-from microos.db import _service as service
-from microos.db._backend import NEVER, DatabaseBackend, RowWrite, StoredRow, open_backend
-from microos.db._database import Database
-from microos.db._messages import SearchRequest, TableDefinition
-from microos.db._sql import SQLBackend
-from microos.db._sql_connections import IDLE_TIMEOUT, STATEMENT_TIMEOUT
+from microos.db._backends.backend import NEVER, DatabaseBackend, RowWrite, StoredRow, open_backend
+from microos.db._backends.sql import SQLBackend
+from microos.db._backends.sql_connections import IDLE_TIMEOUT, STATEMENT_TIMEOUT
+from microos.db._records.messages import SearchRequest, TableDefinition
+from microos.db._serving import service
+from microos.db._serving.database import Database
 from microos.errors import RejectedError, UnauthorizedError, UnavailableError, UncertainError
 from microos.settings import Settings
 from tests.support.scenarios.databases import known
@@ -371,7 +371,7 @@ def test_a_missing_driver_is_reported(
     kind: str, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if driver == "sqlalchemy":
-        for name in ("microos.db._sql", "microos.db._sql_connections"):
+        for name in ("microos.db._backends.sql", "microos.db._backends.sql_connections"):
             monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, driver, None)
     with pytest.raises(

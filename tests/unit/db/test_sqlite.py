@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from microos.db import copy_database
-from microos.db._backend import NEVER, RowWrite, StoredRow
-from microos.db._database import Database
-from microos.db._messages import SearchRequest, TableDefinition
-from microos.db._sql import SQLBackend
+from microos.db._backends.backend import NEVER, RowWrite, StoredRow
+from microos.db._backends.sql import SQLBackend
+from microos.db._records.messages import SearchRequest, TableDefinition
+from microos.db._serving.database import Database
 from microos.errors import RejectedError, UnauthorizedError
 from tests.support.shared_database import cursor_of
 
@@ -157,7 +157,7 @@ def test_application_errors_do_not_count_as_outages(tmp_path: Path) -> None:
 def test_writes_from_one_node_never_wait_for_the_file_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("microos.db._sql_connections.BUSY_TIMEOUT", 0.0)
+    monkeypatch.setattr("microos.db._backends.sql_connections.BUSY_TIMEOUT", 0.0)
     backend = SQLBackend(f"sqlite:///{tmp_path}/shop.db", 8)
     backend.prepare("orders", {})
 

@@ -11,11 +11,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from microos.db import _cassandra, _sql_connections
-from microos.db._backend import NEVER, RowQuery
-from microos.db._opensearch import OpenSearchBackend
-from microos.db._search_engine import SearchEngineBackend
-from microos.db._sql_connections import READ_ONLY_FLAGS, SQLConnections
+from microos.db._backends import cassandra as _cassandra
+from microos.db._backends import sql_connections as _sql_connections
+from microos.db._backends.backend import NEVER, RowQuery
+from microos.db._backends.opensearch import OpenSearchBackend
+from microos.db._backends.search_engine import SearchEngineBackend
+from microos.db._backends.sql_connections import READ_ONLY_FLAGS, SQLConnections
 from microos.errors import RejectedError, UnavailableError
 
 

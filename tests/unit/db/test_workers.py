@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from microos.db._workers import DatabaseThreadPool
+from microos.db._backends.workers import DatabaseThreadPool
 from microos.errors import OverloadedError
 
 

@@ -14,7 +14,7 @@ from microos._base.addresses.urls import redact_request_url, redact_url, redact_
 from microos._base.telemetry.log_record import record
 from microos._base.telemetry.span_recorder import to_field_value
 from microos.config._sources import UrlReader
-from microos.db._backend import open_backend
+from microos.db._backends.backend import open_backend
 from microos.errors import SettingsError
 from microos.kv._engines.client import open_bucket_backend
 from microos.log._formats import ConsoleFormatter, EcsFormatter

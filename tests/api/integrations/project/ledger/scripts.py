@@ -102,7 +102,7 @@ def compare_tables():
     """Check that the migration has created what `outbox_table` would."""
     import sqlalchemy
 
-    from microos.db._sql_connections import SQLConnections
+    from microos.db._backends.sql_connections import SQLConnections
     from microos.integrations.django._database_url import database_url
 
     engine = SQLConnections(database_url(connection), 1, enables_wal=False).sqlalchemy_engine

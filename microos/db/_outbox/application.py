@@ -1,4 +1,4 @@
-"""Keeps a script from taking an outbox that has no owner yet (`db/_outbox_owners.py`).
+"""Keeps a script from taking an outbox that has no owner yet (`owners.py`).
 
 A script that lacks the application's settings starts a cluster of its own, where nobody would ever
 see the events and tasks. Having peers isn't enough, because they may be scripts too. So a script

@@ -1,4 +1,4 @@
-"""The Elasticsearch backend, which is `db/_search_engine.py` on elasticsearch-py 7.17, 8 or 9."""
+"""The Elasticsearch backend, which is `search_engine.py` on elasticsearch-py 7.17, 8 or 9."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from microos._base.python.extras import missing_extra
-from microos.db._address import ServerAddress
-from microos.db._search_engine import (
+from microos.db._backends.address import ServerAddress
+from microos.db._backends.search_engine import (
     REQUEST_TIMEOUT,
     SearchEngineBackend,
     classify_connection_error,

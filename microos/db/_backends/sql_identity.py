@@ -14,8 +14,8 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
 
-from microos.db._sql_connections import POSTMASTER, SQLConnections, sa
-from microos.db._workers import run_unattended
+from microos.db._backends.sql_connections import POSTMASTER, SQLConnections, sa
+from microos.db._backends.workers import run_unattended
 from microos.kv._engines.primaries import (
     NO_TIMELINE,
     TIMELINE,
@@ -25,7 +25,7 @@ from microos.kv._engines.primaries import (
 )
 
 ID_TABLE = "_database"
-"""The table that stores the ID of the database, and its catalog (`db/_catalog.py`)."""
+"""The table that stores the ID of the database, and its catalog (`db/_serving/catalog.py`)."""
 
 
 class VerifiedConnections(SQLConnections):

@@ -22,8 +22,7 @@ import msgspec
 from microos._base.telemetry.log_record import safe_str
 from microos._base.values.secrets import inherit_marker, without_marker
 from microos._base.values.skeleton import Skeleton, exceeds
-from microos.db import _outbox as outbox
-from microos.db._backend import (
+from microos.db._backends.backend import (
     NEVER,
     DatabaseBackend,
     FieldKinds,
@@ -32,17 +31,18 @@ from microos.db._backend import (
     RowWrite,
     StoredRow,
 )
-from microos.db._catalog import Catalog
-from microos.db._copy_fence import CopyFence
-from microos.db._errors import UncertainWriteError
-from microos.db._messages import (
+from microos.db._backends.errors import UncertainWriteError
+from microos.db._outbox import relay as outbox
+from microos.db._records.messages import (
     FieldDefault,
     SearchRequest,
     SearchResponse,
     TableDefinition,
     WriteMode,
 )
-from microos.db._search import Search
+from microos.db._serving.catalog import Catalog
+from microos.db._serving.copy_fence import CopyFence
+from microos.db._serving.search import Search
 from microos.errors import (
     ConflictError,
     MicroosError,
@@ -200,7 +200,7 @@ class Database:
             mode: `create` if the record must be new, `update` if it must exist, or else `put`.
             version: The required version, `ABSENT` if the record must not exist, or None for any.
             ttl: Seconds until the record expires.
-            events: Events to publish if and only if the record is written (`db/_outbox.py`).
+            events: Events to publish if and only if the record is written (`db/_outbox/relay.py`).
             skeleton: The JSON of the writer's `Skeleton`, if the write must not erase other fields.
 
         Raises:

@@ -30,7 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos.db._backend import (
+from microos.db._backends.backend import (
     MARKER,
     MUST_NOT_EXIST,
     NEVER,
@@ -42,8 +42,8 @@ from microos.db._backend import (
     RowWrite,
     StoredRow,
 )
-from microos.db._fields import IndexedFields
-from microos.db._messages import FieldDefault, TableDefinition
+from microos.db._records.fields import IndexedFields
+from microos.db._records.messages import FieldDefault, TableDefinition
 from microos.errors import LimitError, OverloadedError, RejectedError, UnavailableError
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ Index templates also apply to our indexes, and may be meant for logs. So we stat
 mapping that our guarantees depend on, which overrides a template's, and mark the fields that are
 ours.
 
-A table's marker (`db/_catalog.py`) is a document, so it goes wherever the records go, and no copy
+A table's marker (`db/_serving/catalog.py`) is a document, so it goes wherever the records go, and no copy
 of the index's definition has it. Each read and search fetches it in the same request, and fails
 without it. A bulk request can't depend on another document, so every write follows a read.
 
@@ -32,8 +32,8 @@ from typing import Any, NamedTuple
 
 from microos._base import limits
 from microos._base.failures.engine_errors import is_untrusted_certificate
-from microos.db._address import ServerAddress, parse_address
-from microos.db._backend import (
+from microos.db._backends.address import ServerAddress, parse_address
+from microos.db._backends.backend import (
     MARKER,
     FieldKind,
     FieldKinds,
@@ -43,7 +43,7 @@ from microos.db._backend import (
     StoredRow,
     index_value,
 )
-from microos.db._errors import UncertainWriteError
+from microos.db._backends.errors import UncertainWriteError
 from microos.errors import (
     MicroosError,
     RejectedError,

@@ -9,7 +9,7 @@ once it has been applied.
 The row also counts the copies. A node may go on serving the source after a copy has succeeded, and
 that copy must not take over the source's name without the node's writes. So each copy has its
 number in its ID, and a write is only acknowledged once the cluster has recorded that the copies up
-to the number that the writer has seen are outdated (`db/_service.py`).
+to the number that the writer has seen are outdated (`service.py`).
 
 All functions block.
 """
@@ -25,8 +25,8 @@ from math import inf
 
 import msgspec
 
-from microos.db._backend import StoredRow
-from microos.db._catalog import Catalog
+from microos.db._backends.backend import StoredRow
+from microos.db._serving.catalog import Catalog
 from microos.errors import ConflictError
 
 ROW = "copied"

@@ -5,9 +5,9 @@
     leader task, on one node ─▶ publish the oldest rows ─▶ delete them
 
 One relay serves two kinds of outbox: the table `microos_outbox` of a served database, which is
-defined here, and a table in the application's own schema (`db/_outbox_table.py`). The latter can
-also hold tasks (`db/_outbox_tasks.py`). Only the cluster that owns a table relays it
-(`db/_outbox_owners.py`).
+defined here, and a table in the application's own schema (`table.py`). The latter can
+also hold tasks (`tasks.py`). Only the cluster that owns a table relays it
+(`owners.py`).
 
 The relay keeps no cursor. Each poll reads the oldest remaining rows in a single query, so a row
 that commits late is simply found later, and a row is never seen without the rows that were
@@ -32,9 +32,16 @@ from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._base.encoding.hashing import u64
 from microos._base.timing.clock import Clock
-from microos.db._backend import MUST_NOT_EXIST, NEVER, FieldCondition, RowQuery, RowWrite, StoredRow
-from microos.db._messages import TableDefinition
-from microos.db._outbox_owners import OutboxOwners, OutboxOwnership
+from microos.db._backends.backend import (
+    MUST_NOT_EXIST,
+    NEVER,
+    FieldCondition,
+    RowQuery,
+    RowWrite,
+    StoredRow,
+)
+from microos.db._outbox.owners import OutboxOwners, OutboxOwnership
+from microos.db._records.messages import TableDefinition
 from microos.errors import (
     MicroosError,
     RejectedError,

@@ -1,12 +1,12 @@
-"""The OpenSearch backend, which is `db/_search_engine.py` on opensearch-py."""
+"""The OpenSearch backend, which is `search_engine.py` on opensearch-py."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from microos._base.python.extras import missing_extra
-from microos.db._address import ServerAddress
-from microos.db._search_engine import (
+from microos.db._backends.address import ServerAddress
+from microos.db._backends.search_engine import (
     REQUEST_TIMEOUT,
     SearchEngineBackend,
     classify_connection_error,

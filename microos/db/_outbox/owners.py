@@ -10,7 +10,7 @@ owner, which relays all of its rows, whoever wrote them.
 | another cluster | any | leaves the table alone, until `microos db adopt` |
 | none | a test's | relays only the rows that its test run wrote, and claims nothing |
 | none | an application's, with a lasting ID | claims the table, and relays |
-| none | any other, such as a script's (`db/_application.py`) | leaves the table alone |
+| none | any other, such as a script's (`application.py`) | leaves the table alone |
 
 A cluster with durable voters keeps its ID, also through a restore or a quorum recovery, whereas a
 new cluster has its own, whatever backup it restores. One without data directories has another ID at
@@ -26,8 +26,8 @@ A relay checks the owner after it has read rows, and again before it changes the
 a row that was committed after an adoption. Both clusters may get the page that was under way.
 
 The owner must travel with the rows, and no one place exists in every database. A served database
-has our catalog (`db/_outbox.py`), but may know no SQL. An application's own database has no table
-of ours other than the outbox (`db/_outbox_owner_view.py`).
+has our catalog (`relay.py`), but may know no SQL. An application's own database has no table
+of ours other than the outbox (`owner_view.py`).
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from microos._base.telemetry.log_record import log_event
 from microos._kernel.calls.broadcast import ClusterQuery
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
-from microos.db._application import ApplicationFinder
+from microos.db._outbox.application import ApplicationFinder
 from microos.errors import MicroosError, NoMemberError, RejectedError, UncertainError
 
 ENDPOINT = "microos.adopt_outbox"

@@ -1,4 +1,4 @@
-"""Stores the owner of an application's outbox table (`db/_outbox_owners.py`) in its database.
+"""Stores the owner of an application's outbox table (`owners.py`) in its database.
 
 The schema belongs to the application's migrations, so we can add no column, and Alembic would offer
 to drop a table of ours. Migration tools ignore views, whereas dumps and replicas include them. So
@@ -23,7 +23,7 @@ import re
 from typing import Any
 
 from microos._base.encoding.hashing import xxh3
-from microos.db._sql_connections import SQLConnections, _code_of, sa
+from microos.db._backends.sql_connections import SQLConnections, _code_of, sa
 
 OWNER_POSITION = -1
 OWNER_TOPIC = -1

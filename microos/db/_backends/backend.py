@@ -1,16 +1,16 @@
 """The interface that database backends implement.
 
-    table handle ─▶ call ─▶ `db/_database.py` in a worker thread ─▶ backend ─▶ driver or client
+    table handle ─▶ call ─▶ `db/_serving/database.py` in a worker thread ─▶ backend ─▶ driver or client
 
 A backend only stores and queries rows. `Database` validates values, evaluates write conditions and
 TTLs, and assigns versions, so a backend can be implemented in about a hundred lines of code.
 
 | URL scheme | backend |
 |---|---|
-| `sqlite`, `postgresql`, `mysql`, `mariadb` | `db/_sql.py` |
-| `cassandra` | `db/_cassandra.py` |
-| `opensearch` | `db/_opensearch.py` |
-| `elasticsearch` | `db/_elasticsearch.py` |
+| `sqlite`, `postgresql`, `mysql`, `mariadb` | `sql.py` |
+| `cassandra` | `cassandra.py` |
+| `opensearch` | `opensearch.py` |
+| `elasticsearch` | `elasticsearch.py` |
 | any other | the entry point with that name in the `microos.db` group |
 """
 
@@ -49,7 +49,7 @@ VERSION_MASK = (1 << 31) - 1
 """The bits of a version that are added up to see whether a table has changed, without overflow."""
 
 MARKER = "microos_marker"
-"""A boolean field that never has a value. A table without it isn't ours (`db/_catalog.py`)."""
+"""A boolean field that never has a value. A table without it isn't ours (`db/_serving/catalog.py`)."""
 
 
 def index_value(value: FieldValue | None) -> Any:
@@ -312,11 +312,12 @@ ENTRY_POINT_GROUP = "microos.db"
 
 BUILTIN_BACKENDS = {
     **dict.fromkeys(
-        ("sqlite", "postgresql", "postgres", "mysql", "mariadb"), "microos.db._sql:SQLBackend"
+        ("sqlite", "postgresql", "postgres", "mysql", "mariadb"),
+        "microos.db._backends.sql:SQLBackend",
     ),
-    "cassandra": "microos.db._cassandra:CassandraBackend",
-    "opensearch": "microos.db._opensearch:OpenSearchBackend",
-    "elasticsearch": "microos.db._elasticsearch:ElasticsearchBackend",
+    "cassandra": "microos.db._backends.cassandra:CassandraBackend",
+    "opensearch": "microos.db._backends.opensearch:OpenSearchBackend",
+    "elasticsearch": "microos.db._backends.elasticsearch:ElasticsearchBackend",
 }
 """The backends that ship with microos, by URL scheme."""
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from microos._base import limits
-from microos.db._backend import FieldKind, StoredRow
+from microos.db._backends.backend import FieldKind, StoredRow
 
 NAME = r"^[A-Za-z][A-Za-z0-9_]*(?!\n)$"
 """The pattern for table and field names, which are interpolated into SQL statements."""

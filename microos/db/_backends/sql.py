@@ -21,7 +21,7 @@ from msgspec.structs import astuple, replace
 
 from microos._base import limits
 from microos._base.encoding.hashing import xxh3
-from microos.db._backend import (
+from microos.db._backends.backend import (
     MARKER,
     MUST_NOT_EXIST,
     NEVER,
@@ -33,10 +33,10 @@ from microos.db._backend import (
     RowWrite,
     StoredRow,
 )
-from microos.db._errors import UnsupportedSettingError
-from microos.db._sql_connections import STATEMENT_TIMEOUT, sa
-from microos.db._sql_identity import ID_TABLE, VerifiedConnections
-from microos.db._sql_statements import (
+from microos.db._backends.errors import UnsupportedSettingError
+from microos.db._backends.sql_connections import STATEMENT_TIMEOUT, sa
+from microos.db._backends.sql_identity import ID_TABLE, VerifiedConnections
+from microos.db._backends.sql_statements import (
     HAS_MARKER,
     HAS_OID,
     MARKER_COLUMN,

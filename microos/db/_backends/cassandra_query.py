@@ -10,7 +10,7 @@ import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from microos.db._backend import FieldCondition, RowQuery, index_value
+from microos.db._backends.backend import FieldCondition, RowQuery, index_value
 
 INDEXED_NAME_MAX = 48
 """The length of the longest column name that Cassandra can index."""

@@ -35,8 +35,8 @@ from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import CELERY_PREFIX, RESERVED_PREFIXES
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.writes.batches import in_batches
-from microos.db._outbox import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
-from microos.db._outbox_owners import OutboxOwnership
+from microos.db._outbox.owners import OutboxOwnership
+from microos.db._outbox.relay import POLL_INTERVAL, REPORT_INTERVAL, SLOW_POLL_INTERVAL, OutboxRow
 from microos.errors import (
     MicroosError,
     NoMemberError,

@@ -31,7 +31,7 @@ from microos._base.encoding.text import check_location
 from microos._base.failures import postgresql_commits as commits
 from microos._base.failures.engine_errors import is_rejected_login
 from microos._base.python.extras import missing_extra
-from microos.db._errors import UnsupportedSettingError
+from microos.db._backends.errors import UnsupportedSettingError
 from microos.errors import (
     MicroosError,
     RejectedError,
@@ -398,7 +398,7 @@ class SQLConnections:
             return ""
         if is_read_only == "on":
             raise _ReadOnlyServerError(commits.READ_ONLY)
-        if info.get("postmaster", postmaster) != postmaster:  # `_sql_identity.py` records it.
+        if info.get("postmaster", postmaster) != postmaster:  # `sql_identity.py` records it.
             raise _ServerChangedError("the server has changed behind an open connection")
         return str(started_at)
 

@@ -35,8 +35,8 @@ from typing import Any
 
 from microos._base.failures.engine_errors import is_untrusted_certificate
 from microos._base.python.extras import missing_extra
-from microos.db._address import parse_address
-from microos.db._backend import (
+from microos.db._backends.address import parse_address
+from microos.db._backends.backend import (
     MARKER,
     NEVER,
     FieldKind,
@@ -46,7 +46,7 @@ from microos.db._backend import (
     StoredRow,
     index_value,
 )
-from microos.db._cassandra_query import (
+from microos.db._backends.cassandra_query import (
     WhereClause,
     can_be_indexed,
     conditions_from_cursor,

@@ -1,7 +1,7 @@
 """The outbox table in an application's own schema, and the relay's access to it.
 
 Rows are ordered by an auto-incrementing column, so no clock is involved. The application inserts
-them (`db/_session_outbox.py`), and the relay (`db/_outbox.py`) uses connections of its own.
+them (`session.py`), and the relay (`relay.py`) uses connections of its own.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from microos._base import limits
 from microos._base.concurrency.callbacks import in_context
 from microos._base.encoding.hashing import xxh3
 from microos._kernel.execution.portal.activity import activity_context
-from microos.db import _outbox_owner_view as owner_view
-from microos.db._errors import translate
-from microos.db._outbox import POLL_INTERVAL, OutboxRow, relay
-from microos.db._outbox_owners import TIMEOUT, OutboxOwners, OutboxOwnership
-from microos.db._outbox_tasks import ALL_TASKS, BAND_WIDTH, ID_PREFIX_LENGTH, TaskRelay, id_prefix
-from microos.db._session_outbox import topic_hash
-from microos.db._sql_connections import sa
-from microos.db._sql_identity import VerifiedConnections
-from microos.db._workers import DatabaseThreadPool, run_unattended
+from microos.db._backends.errors import translate
+from microos.db._backends.sql_connections import sa
+from microos.db._backends.sql_identity import VerifiedConnections
+from microos.db._backends.workers import DatabaseThreadPool, run_unattended
+from microos.db._outbox import owner_view
+from microos.db._outbox.owners import TIMEOUT, OutboxOwners, OutboxOwnership
+from microos.db._outbox.relay import POLL_INTERVAL, OutboxRow, relay
+from microos.db._outbox.session import topic_hash
+from microos.db._outbox.tasks import ALL_TASKS, BAND_WIDTH, ID_PREFIX_LENGTH, TaskRelay, id_prefix
 from microos.errors import MicroosError, RejectedError, UnavailableError
 from microos.event._writer import EventWriter
 from microos.kv._engines.primaries import Primaries, PrimaryCheck

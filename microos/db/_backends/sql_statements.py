@@ -1,4 +1,4 @@
-"""The SQLAlchemy statements with which `db/_sql.py` inserts, searches and counts rows."""
+"""The SQLAlchemy statements with which `sql.py` inserts, searches and counts rows."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from functools import lru_cache
 from types import NoneType
 from typing import Any, Literal, NamedTuple
 
-from microos.db._backend import MARKER, RowQuery
-from microos.db._sql_connections import sa
+from microos.db._backends.backend import MARKER, RowQuery
+from microos.db._backends.sql_connections import sa
 
 ROW_COLUMNS = {"_id": str, "_version": int, "_created": int, "_expires": int, "_data": str}
 

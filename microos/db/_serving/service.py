@@ -34,12 +34,13 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.config._config import Config
 from microos.config._value import ConfigValue, update_unchecked
-from microos.db._backend import FieldKind, StoredRow, open_backend
-from microos.db._catalog import is_copy_of
-from microos.db._copy_fence import has_been_copied, is_outdated
-from microos.db._database import Database, UnknownFieldsError, WriteRequest
-from microos.db._errors import translate
-from microos.db._messages import (
+from microos.db._backends.backend import FieldKind, StoredRow, open_backend
+from microos.db._backends.errors import translate
+from microos.db._backends.workers import DatabaseThreadPool, run_unattended
+from microos.db._outbox.owners import OutboxOwners
+from microos.db._outbox.relay import POLL_INTERVAL as OUTBOX_INTERVAL
+from microos.db._outbox.relay import ServedOutbox
+from microos.db._records.messages import (
     HAS_UNKNOWN_FIELDS,
     Data,
     FieldDefault,
@@ -50,10 +51,9 @@ from microos.db._messages import (
     TableDefinition,
     WriteMode,
 )
-from microos.db._outbox import POLL_INTERVAL as OUTBOX_INTERVAL
-from microos.db._outbox import ServedOutbox
-from microos.db._outbox_owners import OutboxOwners
-from microos.db._workers import DatabaseThreadPool, run_unattended
+from microos.db._serving.catalog import is_copy_of
+from microos.db._serving.copy_fence import has_been_copied, is_outdated
+from microos.db._serving.database import Database, UnknownFieldsError, WriteRequest
 from microos.discovery._discovery import Discovery
 from microos.errors import (
     ConflictError,
@@ -90,7 +90,7 @@ class DatabaseAssignment(msgspec.Struct, frozen=True):
     node: str
     """The name of the first node that served the database."""
     outdated_copies: int = 0
-    """The number of the latest copy that may lack an acknowledged write (`db/_copy_fence.py`)."""
+    """The number of the latest copy that may lack an acknowledged write (`copy_fence.py`)."""
 
 
 Assignments = dict[str, DatabaseAssignment]
@@ -680,7 +680,7 @@ def build_database_service(
 
     Args:
         writer: Publishes the events that the service's leader task relays from the outbox
-            (`db/_outbox.py`).
+            (`db/_outbox/relay.py`).
     """
     service = DatabaseService(served.service)
     guard = _TableGuard(served)

@@ -1,4 +1,4 @@
-"""What a record type reads for a field that a stored record lacks (see `db/_search.py`)."""
+"""What a record type reads for a field that a stored record lacks (see `db/_serving/search.py`)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import msgspec
 from microos._base import limits
 from microos._base.values import UNTYPED
 from microos._base.values.shapes import RecordField, Shape
-from microos.db._messages import FieldDefault
+from microos.db._records.messages import FieldDefault
 
 _COMPUTED = object()
 """Stands for a default that depends on the rest of the record."""

@@ -1,6 +1,6 @@
 """The outbox in an application's own SQLAlchemy transactions.
 
-    outbox.publish(session, …) ─▶ flush ─▶ INSERT into the table of `db/_outbox_table.py`
+    outbox.publish(session, …) ─▶ flush ─▶ INSERT into the table of `table.py`
 
 Flushing first means that a transaction already holds the locks on the rows that it changed when its
 event gets a position, so transactions that change the same row get positions in commit order.
@@ -20,7 +20,7 @@ from microos._base.encoding.hashing import xxh3
 from microos._base.values import copy_data
 from microos._base.values.times import Duration, Instant
 from microos._kernel.execution.portal.proxy import handle_of
-from microos.db._outbox_tasks import OutboxTask, check_relayable, id_prefix, topic_of
+from microos.db._outbox.tasks import OutboxTask, check_relayable, id_prefix, topic_of
 from microos.event._events import Events
 from microos.event._topic_handle import Topic, outbox_record
 from microos.task._client.store import TaskStore
@@ -301,7 +301,7 @@ class Outbox:
         return [request.id for request, _ in added]
 
     def _new_id(self, prefix: str) -> str:
-        """Return a row's ID, by whose end a test knows its own rows (`db/_outbox_owners.py`)."""
+        """Return a row's ID, by whose end a test knows its own rows (`owners.py`)."""
         digits = ID_LENGTH - len(prefix) - len(self._test_run)
         return prefix + self._tasks.kernel.runtime.entropy(digits // 2).hex() + self._test_run
 

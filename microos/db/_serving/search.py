@@ -23,10 +23,16 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.failures.excerpts import quoted
-from microos.db._backend import DatabaseBackend, FieldCondition, FieldValue, RowQuery, StoredRow
-from microos.db._catalog import Catalog, is_null, pages
-from microos.db._fields import IndexedFields
-from microos.db._messages import FieldDefault, SearchRequest, SearchResponse
+from microos.db._backends.backend import (
+    DatabaseBackend,
+    FieldCondition,
+    FieldValue,
+    RowQuery,
+    StoredRow,
+)
+from microos.db._records.fields import IndexedFields
+from microos.db._records.messages import FieldDefault, SearchRequest, SearchResponse
+from microos.db._serving.catalog import Catalog, is_null, pages
 from microos.errors import LimitError, RejectedError, RemoteProtocolError
 
 OPERATORS: Mapping[str, Callable[[Any, Any], bool]] = {

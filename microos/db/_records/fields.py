@@ -19,7 +19,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.values import Codec, InvalidValueError
-from microos.db._backend import FieldCondition, FieldKind, FieldKinds, FieldValue
+from microos.db._backends.backend import FieldCondition, FieldKind, FieldKinds, FieldValue
 from microos.errors import LimitError, RejectedError
 
 TYPES: Mapping[FieldKind, Any] = {

@@ -1,0 +1,1 @@
+"""The interface that stores and queries rows (`backend.py`), and its implementations."""

@@ -1,0 +1,1 @@
+"""Indexed fields, defaults, and the messages between a table handle and the serving node."""

@@ -1,0 +1,1 @@
+"""The node that serves a database: its endpoints, and the logic that all backends share."""
