@@ -5,9 +5,9 @@ copy has been verified. No node uses a database with that mark, so all records i
 another attempt may discard them.
 
 A copy's ID is that of its source, followed by a dot and a suffix. The cluster lets such a successor
-take over its source's name, unless the source has taken a write since (`db/_serving/copy_fence.py`), and
-from then on refuses the source (`db/_serving/service.py`). Until then, the source can still be served, so a
-copy can also be a backup.
+take over its source's name, unless the source has taken a write since
+(`db/_serving/copy_fence.py`), and from then on refuses the source (`db/_serving/service.py`). Until
+then, the source can still be served, so a copy can also be a backup.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The interface that database backends implement.
 
-    table handle ─▶ call ─▶ `db/_serving/database.py` in a worker thread ─▶ backend ─▶ driver or client
+    table handle ─▶ call ─▶ `_serving/database.py` in a worker thread ─▶ backend ─▶ driver or client
 
 A backend only stores and queries rows. `Database` validates values, evaluates write conditions and
 TTLs, and assigns versions, so a backend can be implemented in about a hundred lines of code.
@@ -49,7 +49,7 @@ VERSION_MASK = (1 << 31) - 1
 """The bits of a version that are added up to see whether a table has changed, without overflow."""
 
 MARKER = "microos_marker"
-"""A boolean field that never has a value. A table without it isn't ours (`db/_serving/catalog.py`)."""
+"""A boolean field that never has a value. A table without it isn't ours (`_serving/catalog.py`)."""
 
 
 def index_value(value: FieldValue | None) -> Any:

@@ -12,9 +12,9 @@ Index templates also apply to our indexes, and may be meant for logs. So we stat
 mapping that our guarantees depend on, which overrides a template's, and mark the fields that are
 ours.
 
-A table's marker (`db/_serving/catalog.py`) is a document, so it goes wherever the records go, and no copy
-of the index's definition has it. Each read and search fetches it in the same request, and fails
-without it. A bulk request can't depend on another document, so every write follows a read.
+A table's marker (`db/_serving/catalog.py`) is a document, so it goes wherever the records go, and
+no copy of the index's definition has it. Each read and search fetches it in the same request, and
+fails without it. A bulk request can't depend on another document, so every write follows a read.
 
 This module uses only the calls that opensearch-py and elasticsearch-py 7.17, 8 and 9 have in
 common. Concurrent reads share a multi-get request, and concurrent writes share a bulk request.

@@ -1,6 +1,6 @@
 """Writes tasks and events to the outbox table, in the transactions of Django's ORM.
 
-    `Outbox` builds the rows ─▶ Django's connection inserts them ─▶ the relay of `db/_outbox/relay.py`
+    `Outbox` builds the rows ─▶ Django's connection inserts them ─▶ the relay of `db/_outbox/`
 
 Web servers and workers elect the relay as they start. Commands and the child processes of tasks
 only add rows and look for them, because they may exit at any moment, and there may be many of them.
