@@ -1,7 +1,5 @@
 """The Celery application of `tasks_vs_peers.py`, which runs on Redis and on microos alike."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 # It is imported by name because type checking doesn't install it.

@@ -10,8 +10,6 @@ plain Redis as `0.25<!-- kv.put.1.asyncio, plain -->`. The words around these fi
 whether a ratio is above or below 1. Its table of missed goals comes from all saved results.
 """
 
-from __future__ import annotations
-
 import re
 from math import ceil, floor, log2
 from pathlib import Path

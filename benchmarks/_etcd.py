@@ -1,7 +1,5 @@
 """Runs a three-member etcd cluster, and talks to its leader over gRPC without generated stubs."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence

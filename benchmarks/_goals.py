@@ -4,8 +4,6 @@ A missed goal is a loss to report, and never fails a benchmark. `_chart.py` list
 results in docs/comparison.md.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ batches more, and because a phase's last requests are served during the next one
 The servers share one core and the load has another, so that the load doesn't slow down with them.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -9,8 +9,6 @@ The previous release takes its turns too (`_previous.py`), and a benchmark fails
 much slower than that (`_regressions.py`).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Waits for a cluster to form, so that a benchmark doesn't measure a smaller one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path

@@ -9,8 +9,6 @@ rounds that we ask for (see `serve`). A row is identified by its claim's name, s
 you change its workload.
 """
 
-from __future__ import annotations
-
 import compileall
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs Redis servers on loopback: alone or with replicas, and with or without TLS."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from contextlib import ExitStack

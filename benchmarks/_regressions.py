@@ -9,8 +9,6 @@ Five pairs are enough to clear most rows, but too few to fail one: with dozens o
 look slow by chance. We therefore keep measuring a suspect until it is cleared or out of pairs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The Flask site of `hosting_vs_peers.py`. It uses Redis if REDIS_URL is set, and else microos."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

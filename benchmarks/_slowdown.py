@@ -3,8 +3,6 @@
 With `SLOWDOWN=1`, our processes are suspended for half of each round. This needs Linux.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Generates HTTP load with wrk, and fails unless every response is a success."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -19,8 +19,6 @@ and their combined CPU time is measured.
 Requires casbin (`pip install --group bench`).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

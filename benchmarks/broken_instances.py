@@ -20,8 +20,6 @@ In the third, one of two instances is slow, and then recovers. It uses the route
 There is no noise, and the previous release met every goal, so a miss is a regression.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -8,8 +8,6 @@ With PostgreSQL, both sides run 50 tasks, and the server syncs every commit. psy
 runs one prepared statement per operation in autocommit mode, on a table with a primary key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import shutil

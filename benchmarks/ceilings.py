@@ -8,8 +8,6 @@ orders a day. The last row is the rate of complete orders that three voters and 
 on this machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

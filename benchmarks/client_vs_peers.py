@@ -27,8 +27,6 @@ each column. The rounds of `fastapi` last a whole second, which is the least tha
 To run only some of the claims, pass their names or parts of their names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

@@ -12,8 +12,6 @@ The goal is a median below one second. The benchmark also reports the longest ti
 scraped node was unable to respond to a liveness request.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

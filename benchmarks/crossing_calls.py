@@ -13,8 +13,6 @@ periods. The CPU time is then compared without the delay, because a delay leaves
 for most of the time, and what they spend on gossip and timers would count as the calls' cost.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

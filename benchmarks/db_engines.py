@@ -18,8 +18,6 @@ and a request for each operation in flight. Run `tests/support/servers/fetch` to
 servers. `db_overhead.py` covers latency, searches, and a database that another process serves.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -16,8 +16,6 @@ Both sides use the same SQLite file or PostgreSQL server, and both decode what t
 in which an application serves its own database.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

@@ -23,8 +23,6 @@ time of an empty request.
 To run only some of the claims, pass their names or parts of their names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

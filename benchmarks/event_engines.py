@@ -19,8 +19,6 @@ whereas both sides of `consume` have prefetched theirs by the time that the hand
 Requires `tests/support/servers/fetch kafka`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -32,8 +32,6 @@ Requires the Debian packages redis-server and nats-server, and the Python packag
 and pydantic (`pip install --group bench`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

@@ -10,8 +10,6 @@ is the worst case. With three replicas, each node of a larger cluster holds at m
 This needs Linux, because the peaks come from /proc.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import tempfile

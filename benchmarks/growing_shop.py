@@ -13,8 +13,6 @@ fsync, so the rates are optimistic.
 This needs Linux, because the peaks come from /proc, and `tests/support/servers/fetch`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

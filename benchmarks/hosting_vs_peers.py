@@ -17,8 +17,6 @@ The last line has the proportional set size (PSS) of all of a site's processes o
 loaded, which includes the agent and its whole file, or the Redis server. This needs Linux.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -23,8 +23,6 @@ The budget of each claim is what the previous release needs in the same run. Low
 The benchmark fails if a claim stays far above it (see `_regressions.py`).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -20,8 +20,6 @@ reads two. See `client_vs_peers.py` for asyncio and threaded clients, and for in
 Requires redis-server (Debian: redis-server) and redis (`pip install --group bench`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

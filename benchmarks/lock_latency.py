@@ -11,8 +11,6 @@ Each node runs in its own process, and one of them takes the lock in a loop. The
 peer, so `ratio` is the measurement divided by the budget. Lower is better.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

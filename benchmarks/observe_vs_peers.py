@@ -18,8 +18,6 @@ and export the spans; their work only counts to the extent that it delays the ca
 For `rpc.echo.64`, both nodes run in this process and their combined CPU time is measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

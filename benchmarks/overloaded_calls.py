@@ -25,8 +25,6 @@ By default, only `async` and `chain` run in their variants. A case takes about 3
 side. `_goodput.py` explains the method.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

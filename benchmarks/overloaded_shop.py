@@ -14,8 +14,6 @@ uncertain unless the response was 429 or 503, or the customer never got a connec
 A case takes about 80 seconds on each side. `_goodput.py` explains the method.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

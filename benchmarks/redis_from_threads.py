@@ -5,8 +5,6 @@ model on the same server, and validate it on every read. Ours is a client of a m
 process. The CPU time is that of the whole process, so it includes our node's threads.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

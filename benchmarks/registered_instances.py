@@ -6,8 +6,6 @@ Each instance has a port of its own in this process. An instance is out of rotat
 daemons list it as critical, which must take less than two check intervals. There is no peer.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import resource

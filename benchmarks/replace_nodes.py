@@ -7,8 +7,6 @@ key back. The exit code is 1 if a key is missing or an old node reports an incom
     python benchmarks/replace_nodes.py --save
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -17,8 +17,6 @@ Each alternative runs both with and without the circuit breakers of microos. The
 `tests/unit/router/model.py`. Peak EWMA follows Finagle's `PeakEwma.scala`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -21,8 +21,6 @@
 Requires grpcio (`pip install --group bench`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

@@ -13,8 +13,6 @@ polling of a queue, whereas ours goes through the queue. DBOS has one PostgreSQL
 row, and both sides sync each commit to the same disk.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

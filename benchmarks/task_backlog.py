@@ -13,8 +13,6 @@ relay and the worker keep nothing, so their memory must be the same in both runs
 This needs Linux, because the peaks come from /proc, and `tests/support/servers/fetch`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import mmap

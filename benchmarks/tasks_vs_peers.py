@@ -30,8 +30,6 @@ To run only some of the claims, pass their names or parts of their names. `task.
 of the claims that have a budget rather than a peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -33,8 +33,6 @@ With `--keep` the cluster keeps running, with an occasional order, until Ctrl-C.
 sends the orders and writes, and `demo/scenes.py` defines the steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shutil

@@ -104,7 +104,7 @@ class Member:
             return gossip.DialCompleted(address, None, None, "refused")
         except TimeoutError:
             return gossip.DialCompleted(address, None, None, "timeout")
-        except (OSError, DecodeError):
+        except OSError, DecodeError:
             return gossip.DialCompleted(address, None, None, "failed")
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

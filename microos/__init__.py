@@ -15,8 +15,6 @@ are imported lazily (PEP 562), which keeps startup fast for the CLI and for modu
 declare services.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from microos._base.process import test_runs as _test_runs  # noqa: F401  # It records the environment.

@@ -8,8 +8,6 @@ member even while your event loop is blocked, although lease renewal is suspende
 responsive again. `async def` handlers, middleware and `update` callbacks run in your event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager

@@ -11,8 +11,6 @@ For type hints, import the blocking variants of the node's classes from this mod
 `microos.blocking.Bucket` in place of `microos.kv.Bucket`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -30,8 +30,6 @@ details in `facts`. The error message is a single line that states what failed, 
 it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Self, cast

@@ -1,7 +1,5 @@
 """Shared test configuration: reproducible examples, seeds, parts, and shared database servers."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -4,8 +4,6 @@ A `microos.blocking` node has the same methods as an async one, except that they
 instead of awaitables. The generated stub describes this to type checkers and editors.
 """
 
-from __future__ import annotations
-
 import ast
 import copy
 import re

@@ -3,8 +3,6 @@
 Each entry is a heading, because headings get the same anchor on the site and on GitHub.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -6,8 +6,6 @@ The list holds only phrases that are wrong in every context, so there is no way 
 finding. "Writing" in CONTRIBUTING.md covers the choices that need judgment.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Every exported name and every public attribute of an exported class needs an ent
 entry must show its parameter and return types, and an attribute's entry must show its type.
 """
 
-from __future__ import annotations
-
 import ast
 import enum
 import html

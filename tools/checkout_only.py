@@ -1,7 +1,5 @@
 """A Markdown extension that removes from the site what `signatures.py` writes for a checkout."""
 
-from __future__ import annotations
-
 import re
 
 from markdown import Extension, Markdown

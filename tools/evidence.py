@@ -5,8 +5,6 @@ anchor of a heading. The markers are read from the source text, because collecti
 skip the modules whose dependencies aren't installed.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ evidence for the guarantees from the tests' markers (`evidence.py`), and the stu
 methods (`blocking_stub.py`). `tests/project/test_docs.py` fails if any of them is out of date.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Griffe extensions that adapt our docstring conventions to the site's Python reference."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

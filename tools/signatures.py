@@ -5,8 +5,6 @@ The site renders the `:::` directives of these pages instead, and leaves this pa
 `ast.unparse` format annotations differently in each version of Python.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -3,8 +3,6 @@
 Each function returns a summary for the result table, or raises AssertionError if its check fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Starts, queries and kills the demo's processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

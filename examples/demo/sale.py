@@ -29,7 +29,7 @@ async def arrive(rate: int, seconds: int) -> dict[str, int]:
             await microos.current_node().call(buy, timeout=1.0)
         except microos.OverloadedError:
             return "shed"
-        except (microos.UnavailableError, microos.UncertainError):
+        except microos.UnavailableError, microos.UncertainError:
             return "late"
         return "served"
 

@@ -1,7 +1,5 @@
 """The steps of the demo. Each one checks its result and adds a row to the table."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

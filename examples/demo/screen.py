@@ -1,7 +1,5 @@
 """The demo's output: lines of text or a live display, followed by a summary table."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

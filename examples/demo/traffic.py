@@ -8,8 +8,6 @@ three are idempotent:
 - `orders.place` deduplicates by order ID.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """Makes a node reachable for operators. Whoever opens the node has this called before it starts."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from microos._admin.console_logins import ConsoleLogins, NodeConsole

@@ -4,8 +4,6 @@ Collecting traffic statistics requires a query to every node, so concurrent requ
 result. Aggregation takes time proportional to the cluster size, so it runs in a worker thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from math import inf

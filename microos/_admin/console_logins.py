@@ -8,8 +8,6 @@ only a code that works once and expires quickly. Codes and sessions live in this
 end with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 from typing import TYPE_CHECKING, cast

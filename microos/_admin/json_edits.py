@@ -7,8 +7,6 @@ tags (`_base/values/tags.py`) and ciphertexts, so a secret is preserved without 
 decrypted.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections import deque
 from collections.abc import Mapping
@@ -317,7 +315,7 @@ def _if_valid(tagged: Any, edited: Any) -> Any:
     """Keep the type of an edited value, such as a date, as long as the new value fits it."""
     try:
         resolve_tags(tagged)
-    except (ValueError, TypeError, ArithmeticError):
+    except ValueError, TypeError, ArithmeticError:
         return _stored_form(edited)
     return tagged
 

@@ -4,8 +4,6 @@ The command line and the console get masks. A program that uses the HTTP API wit
 the real values, as it would from the Python API, because it may use them or write them back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 

@@ -6,8 +6,6 @@ the result as decoded JSON and returns the lines and tables for the CLI to print
 CLI prints the raw result instead, and ignores all renderer output except `StderrNotice` items.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar

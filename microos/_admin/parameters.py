@@ -1,7 +1,5 @@
 """Parameter types shared by several admin operations, and their command-line syntax."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

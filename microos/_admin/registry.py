@@ -21,8 +21,6 @@ through its public package, as in `microos.event.GroupInfo`: the package loads t
 schema needs it.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field

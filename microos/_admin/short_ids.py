@@ -5,8 +5,6 @@ parameter opts in with a `ShortId` annotation, and `AdminOperation.invoke` expan
 ID on the node, so the command line and the HTTP API accept the same abbreviations.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Sizes are in bytes unless stated otherwise.
 """
 
-from __future__ import annotations
-
 KIB = 1024
 MIB = 1024 * KIB
 

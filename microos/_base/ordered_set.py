@@ -7,8 +7,6 @@ is replayed, and replicas that apply the same log could disagree.
 Threads: any, to the same extent as a `dict`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeVar
 

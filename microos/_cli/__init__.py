@@ -1,7 +1,5 @@
 """The command-line tools: `microos` administers a cluster, and `microos-node` runs a node."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Account and policy commands that prompt for secrets or run additional safety checks."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`microos backup` and `microos restore`, which transfer a backup between a node and a file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

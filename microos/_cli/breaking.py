@@ -1,7 +1,5 @@
 """`microos breaking`, which compares two contracts of a service."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

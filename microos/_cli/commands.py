@@ -6,8 +6,6 @@ admin operations in `_admin/operations/`. This package implements only the comma
 client-side logic.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import partial
@@ -60,7 +58,7 @@ def run(arguments: Sequence[str]) -> int:
         if isinstance(error, click.NoSuchOption) and error.option_name[1:].isdigit():
             write([StderrNotice("To pass a negative number, put -- before it, after all options.")])
         return USAGE
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return INTERRUPTED
     except MicroosError as error:
         fields = shown_fields(error)

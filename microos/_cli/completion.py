@@ -5,8 +5,6 @@ in this module, which query a running node. If the node doesn't respond, the fun
 return no suggestions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -58,7 +56,7 @@ def _completer(read: Callable[[ControlClient, dict[str, Any]], Iterable[str]]) -
             target = CommandTarget(node, cluster, TIMEOUT, as_json=False)
             with context.scope(cleanup=False), target.client() as client:
                 names = set(read(client, typed))
-        except (MicroosError, OSError):
+        except MicroosError, OSError:
             return []
         return sorted(
             name for name in names if name.startswith(incomplete) and SHELL_SAFE.fullmatch(name)

@@ -1,7 +1,5 @@
 """`microos console`, which prints the URL of the web console."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """`microos schema` and `microos generate`, and how a command finds a contract."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path

@@ -7,8 +7,6 @@ the node failed to hand over data that another node could have accepted. `microo
 implemented in `recover.py`, and `microos run` (`run.py`) shares the options and the main loop.
 """
 
-from __future__ import annotations
-
 import argparse
 import atexit
 import gc

@@ -13,8 +13,6 @@
 `CliSyntax` annotations customize this mapping. Commands are built on demand, to keep startup fast.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

@@ -10,8 +10,6 @@ their sockets, so requests that arrive during a reload wait for the new code. Se
 forked from a process that has already imported the common libraries (`preload.py`).
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import logging
@@ -196,7 +194,7 @@ def _read_table(path: Path) -> Any:
         raise SettingsError([problem])
     try:
         return tomllib.loads(read_text(path, limits.TEXT_FILE_MAX, "it"))["tool"]["microos"]["dev"]
-    except (FileNotFoundError, KeyError, TypeError):
+    except FileNotFoundError, KeyError, TypeError:
         return None
     except (OSError, ValueError) as error:
         raise SettingsError([f"cannot read {path}: {error}"]) from error
@@ -274,7 +272,7 @@ def _previous_port() -> int:
     """Return the port that the project's cluster had the last time, or 0 if that is unknown."""
     try:
         return int(DEV_ADDRESS_FILE.read_text().rpartition(":")[2])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -4,8 +4,6 @@ import ─▶ wait for permission ─▶ serve requests ─▶ stop
                                    └─▶ open the nodes ─▶ wait for them ─▶ report "ready"
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

@@ -4,8 +4,6 @@ uvicorn's WSGI adapters don't fit. They have a small thread pool, and never tell
 its client has disconnected, so that an endless response holds its thread forever.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

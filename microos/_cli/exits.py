@@ -10,8 +10,6 @@
 | 5 | `RejectedError`: retrying won't help |
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Click command groups with sectioned help and support for global options in any position."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

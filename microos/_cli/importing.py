@@ -1,7 +1,5 @@
 """Imports the objects that `microos run` and `microos dev` name as `MODULE:ATTRIBUTE`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

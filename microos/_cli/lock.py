@@ -6,8 +6,6 @@ it should include the token in every write. This allows a storage system that ch
 to reject writes from a stale lock holder.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

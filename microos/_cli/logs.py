@@ -1,7 +1,5 @@
 """`microos logs`: print and follow the log lines of all nodes."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`microos overview`, which summarizes the state of the cluster and suggests next steps."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from microos._cli.derived import custom

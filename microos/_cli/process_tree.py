@@ -5,8 +5,6 @@ it, and gets Ctrl-C and Ctrl-Z. The command therefore stays in our group, and we
 descendants up instead. That misses those whose parent exits before we look, such as a daemon.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

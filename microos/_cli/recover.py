@@ -1,7 +1,5 @@
 """`microos-node recover`, which recovers a cluster from a lost quorum or from damaged files."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """`microos route`, which splits a service's traffic and explains the router's choices."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from microos._admin.output import StderrNotice

@@ -4,8 +4,6 @@ The options, the logging and the node's main loop are those of `microos-node` (`
 loop runs in the node's thread for every front end, so a blocked event loop can't delay a drain.
 """
 
-from __future__ import annotations
-
 import argparse
 import atexit
 import gc

@@ -4,8 +4,6 @@ The secret can't be passed as a command-line argument, because arguments are vis
 on the machine. The secret is always read from a file or from MICROOS_SECRET.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -11,8 +11,6 @@ A process manager may still signal every process, and the supervisor's request t
 then count as a second signal. A supervised worker therefore aborts only when it is told to.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import multiprocessing
@@ -360,7 +358,7 @@ class Supervisor:
         while control.poll():
             try:
                 event, detail = control.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 is_last = True
                 break
             if event == "ready":

@@ -1,7 +1,5 @@
 """Prints static and live-updating tables. This is the only module that imports rich."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 This is the only module that imports click.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@
 `rich.live` draws on the alternate screen, so the terminal's previous output reappears on exit.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """The argument parser of the commands that run a node, whose errors quote no secrets."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any, NoReturn
 

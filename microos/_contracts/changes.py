@@ -10,8 +10,6 @@ right column also takes a caller that uses the change, so a mismatch there norma
 about the order of deployment. `docs/reference/contracts.md` lists the rules.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from typing import Any, Literal, NamedTuple

@@ -6,8 +6,6 @@ parameter or an error's field, which `validation.py` has checked to be an identi
 The stubs set neither `idempotent` nor `timeout`, so they follow the instance that they call.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ starts with a number, so `dict[int, str]` comes back as `tuple[Literal[7], int, 
 `_holes[7]` knows what to make of it.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The only ways in which a contract's text enters generated code: as a name, or as a literal."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import re

@@ -15,8 +15,6 @@ Every condition holds until a mismatch spreads up to it. Each pair of alternativ
 so the time is polynomial, and nothing here recurses or runs a contract's regular expressions.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections import deque

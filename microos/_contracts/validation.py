@@ -1,7 +1,5 @@
 """Checks a contract, which may come from anywhere, so that its readers can rely on its form."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, deque
 from collections.abc import Iterator

@@ -17,8 +17,6 @@ service notice that a positional parameter has moved.
 Threads: any. Nothing changes once an endpoint has been declared.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterable, Callable, Mapping, Sequence
 from functools import cached_property, wraps

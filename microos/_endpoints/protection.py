@@ -16,8 +16,6 @@ new keys would let a single caller lock everyone else out.
 Source: ITU-T I.371, annex A, the generic cell rate algorithm (GCRA).
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from inspect import Parameter

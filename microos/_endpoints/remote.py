@@ -17,8 +17,6 @@ The short form declares only the result type, so type checkers accept any argume
 Threads: any. Nothing changes once an endpoint has been declared.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from copy import copy
 from functools import wraps

@@ -12,8 +12,6 @@ items. Streams run in the application's event loop or, for threads, in the node'
 Threads: one at a time, in the event loop that runs the call.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from inspect import isasyncgen

@@ -13,8 +13,6 @@ supports.
 Threads: any. Nothing changes once an endpoint has been declared.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import (

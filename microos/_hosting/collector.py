@@ -6,8 +6,6 @@ might lose its last lines. In a host, we therefore freeze only at exit, and only
 to finalize. microos's own processes freeze as soon as they have imported their code.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import sys

@@ -1,7 +1,5 @@
 """Warns when a worker starts in a way that suggests that a deployment has gone wrong."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

@@ -17,8 +17,6 @@ and `data_dir` precedes the seeds because the socket there needs no secret.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

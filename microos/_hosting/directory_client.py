@@ -4,8 +4,6 @@ The node's control socket is the only thing that stays in place, so the client a
 address, and asks again whenever it has lost its cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

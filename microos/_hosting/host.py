@@ -1,7 +1,5 @@
 """Runs a node on the real clock, network and disk, once its cluster and its role are settled."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import (

@@ -12,8 +12,6 @@ left without a data directory accepts tasks and other durable work all the same,
 The environment is left as it is, and so are the servers that a test starts as subprocesses.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

@@ -11,8 +11,6 @@
 When the block exits, the steps are undone in reverse order.
 """
 
-from __future__ import annotations
-
 import atexit
 import dataclasses
 from collections.abc import (

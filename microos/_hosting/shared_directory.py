@@ -6,8 +6,6 @@ any other first process           the member
 any other further process         a client, which starts the agent if the member goes away
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

@@ -6,8 +6,6 @@
 `microos-node` and `microos run` wait for the same events in their main loop (`_cli/daemon.py`).
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -9,8 +9,6 @@ service, and holds only the locks that tasks acquire. Opening it touches so much
 stops sharing most of its memory with the fork server, so that is put off until the node is needed.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal

@@ -14,8 +14,6 @@ Features such as `config` and `kv` never touch sockets or protocol cores. They u
 Each part receives its dependencies as arguments and subscribes to their change notifications.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -12,8 +12,6 @@ Only a node with the Raft log has all of that, so any other node asks one for th
 can't be included, the file has the rest and says what it lacks, and the caller gets an error.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Threads: any. A `CallStarter` never changes, and the rest belongs to one call.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import (
     AsyncIterable,

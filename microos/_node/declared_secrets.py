@@ -5,8 +5,6 @@ from files, variables and operators, and an event may be published as a plain di
 reader's type says what is secret, and the reader may be in any process.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import chain

@@ -3,8 +3,6 @@
 The admin operations use this, and the command line imports those, so it must not import trio.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

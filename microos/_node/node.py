@@ -1,7 +1,5 @@
 """`Node`, the object through which an application uses the cluster."""
 
-from __future__ import annotations
-
 import hmac
 import math
 from collections.abc import (

@@ -9,8 +9,6 @@ Only the last step changes any data. A failure before it has had no effect, what
 command that failed, so we start over for as long as there is time.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, cast

@@ -1,7 +1,5 @@
 """Validates what an operator exports or imports."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -7,8 +7,6 @@ A socket that is no longer wanted is retired: new calls go to its successor, and
 its own calls have finished. So neither a change of URL nor a graceful stop at either end fails one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -218,7 +216,7 @@ class CallClient(RemoteCluster):
         socket = await self.ensure_socket()
         try:
             return await self._poll(socket)
-        except (UnavailableError, UncertainError):
+        except UnavailableError, UncertainError:
             if socket is self._socket and not socket.was_dismissed:
                 self.try_next_url()
             socket.retire()

@@ -8,8 +8,6 @@ A topic that the other cluster refuses, or that has no room here, waits at its o
 the others go on (`offsets.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise

@@ -3,8 +3,6 @@
 The requests arrive through `server.py`.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections import Counter
 from collections.abc import Iterable

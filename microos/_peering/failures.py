@@ -9,8 +9,6 @@ The caller loses nothing that it needs for a retry. It would only repeat a faile
 a transient cause, which our own router has already done.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

@@ -6,8 +6,6 @@ backups omit it. So whoever learns that we provide an imported service records t
 peerings, where it stays until `microos forget service`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 

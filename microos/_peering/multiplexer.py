@@ -13,8 +13,6 @@ while less than `WINDOW` is unacknowledged.
 Source: the streams, flow control and GOAWAY of HTTP/2 (RFC 9113).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import islice

@@ -13,8 +13,6 @@ because a restore can bring back a log that we had left. Say we have copied clus
 polled its empty replacement B. When B restores A's backup, we need to know how far we got in A.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The other cluster only reports the results of its health checks. Those still pas
 raise, or while a proxy lets polls through and loses calls.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager

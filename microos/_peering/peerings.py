@@ -7,8 +7,6 @@ may briefly disagree on who that is, which is harmless.
 Most clusters have no peering, so the other modules are imported on first use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sends requests to another cluster, and says in each error whether the request may have run."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -78,7 +76,7 @@ class RemoteCluster:
                     f"cluster {self._peering.name!r} runs microos 0.6, which can't say where to "
                     "continue copying its events; upgrade that cluster"
                 )
-        except (UnavailableError, UncertainError):
+        except UnavailableError, UncertainError:
             self.try_next_url()
             raise
         return catalog, self._clock.now() - sent_at

@@ -4,8 +4,6 @@ This needs no web framework, so that the simulator can run it. `http/_peering.py
 An open socket grants nothing: `Exports` checks the credential and the export for every request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from http import HTTPStatus

@@ -3,8 +3,6 @@
 Importing this module needs the `http` extra.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`node.auth.accounts`: the accounts of users and services, and their validation."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import msgspec

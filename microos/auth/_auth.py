@@ -12,8 +12,6 @@ automatically, and outgoing calls carry a copy that only this node can use. Call
 a user carry the user's token instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ lower layer and can't import this package. This driver therefore provides it wit
 a `TokenAuthority` and the service account's token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING

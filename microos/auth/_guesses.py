@@ -27,8 +27,6 @@ Sources: NIST SP 800-63B, "Rate Limiting (Throttling)"; OWASP, "Slow Down Online
 with Device Cookies".
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from hashlib import blake2b
 from math import ceil

@@ -4,8 +4,6 @@ A node issues and verifies tokens without contacting other nodes. A write to the
 only to rotate the signing key, which happens every 30 days and when the cluster secret changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from math import inf

@@ -1,7 +1,5 @@
 """Submits changes to accounts, keys, logins and rules, and keeps the local replica up to date."""
 
-from __future__ import annotations
-
 from math import inf
 
 import trio

@@ -3,8 +3,6 @@
 `http/_oauth.py` serves this flow over HTTP, and `_state_machine.py` holds its replicated state.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 

@@ -13,8 +13,6 @@ Invariants:
 - A key that the provider has withdrawn is rejected after the next download, even for cached tokens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any

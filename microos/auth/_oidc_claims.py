@@ -11,8 +11,6 @@ Invariants:
 Sources: RFC 9068, §4 (validation); RFC 8725, §3.11 and §3.12 (telling kinds of JWT apart).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import Any

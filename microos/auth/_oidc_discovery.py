@@ -8,8 +8,6 @@ redirects aren't followed. Plain HTTP is allowed if the issuer itself is on the 
 Sources: OpenID Connect Discovery 1.0, §4; RFC 7517 (JWK).
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Any

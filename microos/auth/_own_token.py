@@ -8,8 +8,6 @@ Calls carry a copy of the token that is bound to this node, so that no callee ca
 is obtained along with the token and serves for all callees, so a call never waits for it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

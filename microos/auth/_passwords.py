@@ -10,8 +10,6 @@ proves knowledge of that secret by using it to authenticate the account name.
 `cryptography` takes several megabytes, so it is imported by the functions that need it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 from hmac import compare_digest

@@ -6,8 +6,6 @@ secret then tells the callee the account's name, in a *peering token*. That need
 because it is only accepted on a connection from that node, and nodes trust each other.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from microos._base import limits

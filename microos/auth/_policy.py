@@ -1,7 +1,5 @@
 """`node.auth.policy`: the authorization rules. `_base/security/policy.py` evaluates them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from microos._base.security.access import ADMIN, actor, check_scope_name

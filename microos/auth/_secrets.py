@@ -5,8 +5,6 @@ cluster generated can't be guessed, so a client that knows it is never rate-limi
 can lock out a service that uses one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256

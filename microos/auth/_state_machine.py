@@ -18,8 +18,6 @@ refresh token must not outlive its TTL, so its age is also checked against the w
 Source: RFC 9700 (OAuth 2.0 Security Best Current Practice), §4.14 on refresh tokens.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import islice

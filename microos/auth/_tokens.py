@@ -21,8 +21,6 @@ operating system, whereas the simulator needs the deterministic one of RFC 6979.
 `cryptography` takes several megabytes, so it is imported by the functions that need it.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -5,8 +5,6 @@ namespace, which every node needs in order to operate and may therefore read. Ch
 the scope of the admin operation that manages it, whichever way the change is made.
 """
 
-from __future__ import annotations
-
 from microos._base.security.access import ADMIN, RESERVED_PREFIXES, Authorizer
 from microos.config._paths import DEFAULT
 

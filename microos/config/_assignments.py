@@ -5,8 +5,6 @@ and the variable `MICROOS_CONFIG__SHOP__MAXSIZE` can't say that it means `maxSiz
 therefore build a document when it is read, and keep it until one of those below changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache, partial, reduce
 from typing import Any

@@ -9,8 +9,6 @@ When a value is read, the cluster's documents are merged with local sources: fil
 environment variables and overrides (`_resolver.py`).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import islice
 from math import inf

@@ -4,8 +4,6 @@ Every change passes through `ClusterDocuments.write`, which checks authorization
 secrets from being replaced by plaintext. `_state_machine.py` applies the change on every node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """What the console and the command line need to know before they write an edited document."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any
 

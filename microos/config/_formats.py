@@ -3,8 +3,6 @@
 An error has the line, and may name a key. It never quotes a value, which may be a secret.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from contextlib import suppress

@@ -10,8 +10,6 @@ The values may include passwords. Only this user can read the file, it is never 
 directory, and it is encrypted if the cluster has a secret. `load` and `save` block.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Mapping

@@ -11,8 +11,6 @@ thereby restore the default. Like the state machine, each layer stores its docum
 form, so that readers can't mutate them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 

@@ -13,8 +13,6 @@ be read, gets the last good ones of the process that this one replaces or works 
 `microos doctor` reports every source that is failing.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ each remaining segment is a key of its own. If two splits go equally far, the on
 layer wins, and within a layer the one with the shorter first key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import pairwise

@@ -8,8 +8,6 @@ One layer may spell a path as a dotted key, and another as nested maps:
 Both name the same value, so the result has it once, spelled as in the lower layer.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import reduce
 from operator import getitem

@@ -1,7 +1,5 @@
 """Config paths: `orders.limits.per_minute` names a field inside the document `orders`."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

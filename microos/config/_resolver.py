@@ -4,8 +4,6 @@ The resolver owns the layers (`_layers.py` defines their precedence), stores the
 notifies a document's watchers whenever the document changes in any layer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar

@@ -9,8 +9,6 @@ Each ciphertext is bound to its namespace, document and field, so copying it to 
 accounts may read doesn't reveal it. As in the policy, `db@billing` counts as the document `db`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Literal

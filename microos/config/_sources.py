@@ -4,8 +4,6 @@ A file is reloaded when its inode, size or timestamps change. This also detects 
 files and retargeted symbolic links.
 """
 
-from __future__ import annotations
-
 import time
 from http import HTTPStatus
 from http.client import HTTPResponse

@@ -350,7 +350,7 @@ def _check_values(name: str, document: bytes, current: StoredDocument | None) ->
 def count_values(document: bytes) -> int:
     try:
         values = [_decode_value(document)]
-    except (RemoteProtocolError, TypeError):
+    except RemoteProtocolError, TypeError:
         return 0  # `decode_plain` rejects it.
     for value in values:  # The list grows as we go.
         if isinstance(value, dict):
@@ -471,7 +471,7 @@ def decode_plain(data: bytes) -> Any:
     """
     try:
         value = _decode_value(data)
-    except (RemoteProtocolError, TypeError):
+    except RemoteProtocolError, TypeError:
         plain = False
     else:
         plain = is_plain(value)

@@ -6,8 +6,6 @@ of value. `"100"` is therefore accepted as a number, `"true"` as a boolean, and 
 (`_unsettled.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import timedelta
 from enum import Enum

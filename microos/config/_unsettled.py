@@ -10,8 +10,6 @@ is part of its document, it affects only the reads that reach it, and a higher l
 The cluster's documents never have any.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Typed access to one config path: validation, the last valid value, and atomic updates."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -6,8 +6,6 @@ values for a few hundred bytes of aliases. Here, a repeated key is an error, a v
 A key is always the text that was written.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import PurePath

@@ -10,8 +10,6 @@ take over its source's name, unless the source has taken a write since
 then, the source can still be served, so a copy can also be a backup.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence

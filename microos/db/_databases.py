@@ -7,8 +7,6 @@ A served database is an ordinary service, here named `db.shop`, so database requ
 data path, routing, load shedding, retries and tracing as any other RPC.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -302,7 +300,7 @@ class Databases(Handle):
 
         try:
             await database.start()
-        except (MicroosError, ValueError, ImportError):
+        except MicroosError, ValueError, ImportError:
             # The attempt to connect has ended, so we can close the connections right here.
             self._reserved_names.remove(name)
             await database.close()

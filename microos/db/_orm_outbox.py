@@ -1,7 +1,5 @@
 """The outbox for an ORM other than SQLAlchemy, which inserts the rows with its own connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 

@@ -7,8 +7,6 @@
 A handle encodes records as JSON and sends each request to a node that serves the database.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, datetime

@@ -3,8 +3,6 @@
 There is nothing to do at shutdown, because the tracker drops the declarers that gossip has lost.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from microos._base.concurrency.resettable_event import ResettableEvent

@@ -117,7 +117,7 @@ class Registration(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.url
         return f"http://{Address(self.verified_ip, self.address.port)}{parts.path}"
 
-    def as_requested(self) -> "Registration":
+    def as_requested(self) -> Registration:
         """Return only the fields that the registrant has chosen."""
         return replace(
             self,
@@ -156,7 +156,7 @@ def parse_address(service: str, url: str) -> Address:
         default_port = PORTS[parts.scheme]
         port = default_port if parts.port is None else parts.port
         host = parts.hostname
-    except (ValueError, KeyError):  # The URL is malformed, or has another scheme.
+    except ValueError, KeyError:  # The URL is malformed, or has another scheme.
         host = None
     if host and ("@" in parts.netloc or parts.query):
         raise ValueError(

@@ -164,7 +164,7 @@ class Registry:
         return free
 
     @cached_property
-    def http(self) -> "HttpClient":
+    def http(self) -> HttpClient:
         from microos._kernel.net.http_client import HttpClient
 
         return HttpClient(self._kernel.runtime)

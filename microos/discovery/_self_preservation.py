@@ -18,8 +18,6 @@ A dead member that refused a connection never counts as missing, because a refus
 that its process has exited.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import inf

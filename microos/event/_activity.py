@@ -3,8 +3,6 @@
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from microos._base.encoding.codec import encode

@@ -9,8 +9,6 @@ them. If that is too much, it gives up in this order:
 A chunk that no node can supply only costs the events in it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Unlike parsing, this doesn't need the CloudEvents SDK, so the console and webhooks work without it.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from typing import Any

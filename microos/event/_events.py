@@ -7,8 +7,6 @@ subscribers (`event/_messages/transient.py`) and at least once to each consumer 
 (`event/_groups/subscriber.py`). `event/_store.py` describes the backends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import copy
 from math import inf

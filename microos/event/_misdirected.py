@@ -6,8 +6,6 @@ durable handler. The first returns 0, which hardly anybody checks.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -4,8 +4,6 @@ Applications use them through `node.events` (`event/_events.py`). Delayed events
 monitoring use them directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

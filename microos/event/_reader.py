@@ -1,7 +1,5 @@
 """Reads events on behalf of the application: pages for searches, and subscriptions."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -120,7 +118,7 @@ class StoreReads:
         while True:
             try:
                 return await operation()
-            except (UnavailableError, UncertainError):
+            except UnavailableError, UncertainError:
                 await self._clock.sleep(RETRY_DELAY)
 
     async def _describe_log(self) -> EventPage:

@@ -9,8 +9,6 @@ Every node has one `EventStore`, whose consumer groups the cluster manages. If `
 set, it also has an `EventBroker` (`_kafka/`), which takes over the application's topics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol

@@ -4,8 +4,6 @@ Threads: any. Events are published from their caller's thread, and a writer's at
 change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial

@@ -10,8 +10,6 @@ score, because late timers are the first sign of a stall. With T as the probe in
 Source: Lifeguard (arXiv:1707.00788), LHA-Probe. Orleans measures lag the same way.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ the size of the member table. Items are never split across packets.
 Source: SWIM §4.1; memberlist, queue.go.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -23,8 +23,6 @@ Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002); Dadgar, Phillips, Currey, "Lif
 (arXiv:1707.00788); hashicorp/memberlist and serf; ringpop's heal by reincarnation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Any

@@ -13,8 +13,6 @@ flight.
 Source: Merkle tree anti-entropy (Dynamo, SOSP 2007, §4.7), reduced to one level.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from microos._base.encoding.codec import encode

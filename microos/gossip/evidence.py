@@ -13,8 +13,6 @@ report refused connections before a member is declared dead, and the suspect is 
 that it can refute the suspicion.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 REFUSAL_SPACING = 0.05

@@ -12,8 +12,6 @@ report:
 Source: memberlist's push/pull; ringpop-go, heal_partition.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Each announcement is piggybacked on a ping, so an ack confirms that the announcement was received.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -13,8 +13,6 @@ of the shuffle order (2.5 T instead of 4.2 T at the 99th percentile).
 Source: SWIM (DSN 2002), §3.1 and §4.3; Lifeguard (arXiv:1707.00788), LHA-Probe.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum

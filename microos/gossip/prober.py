@@ -10,8 +10,6 @@ reaches it again. A leaf and its uplinks only use their links, and nobody else p
 Source: SWIM (DSN 2002), §3.1; Lifeguard (arXiv:1707.00788).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import NamedTuple, Protocol

@@ -12,8 +12,6 @@ size. Without these pings, a partition would never heal. This is a known problem
 which forgets dead members after 30 s (metallb#589).
 """
 
-from __future__ import annotations
-
 from math import ceil
 
 import msgspec

@@ -7,8 +7,6 @@ flight at a time. The previous record remains in use until the new one is comple
 been verified.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The schedule is defined in `reconnect.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
 

@@ -13,8 +13,6 @@ few links, which need no retransmission. Those are the links between a leaf and 
 while UDP is blocked, the links to the monitored members and to a few random others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import inf
 from typing import Any

@@ -24,8 +24,6 @@ Source: Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More
 Accurate Failure Detection" (arXiv:1707.00788), LHA-Suspicion.
 """
 
-from __future__ import annotations
-
 import math
 
 import msgspec

@@ -7,8 +7,6 @@ refuting accusations against this node.
 Source: SWIM (DSN 2002), §4.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 from typing import NamedTuple

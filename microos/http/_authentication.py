@@ -14,8 +14,6 @@ including any streamed response and Starlette background tasks (see `acting_as`)
 Source: RFC 6750, bearer tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Identifies the clients of unauthenticated endpoints, and limits what those clients can learn."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from math import inf

@@ -1,7 +1,5 @@
 """The HTTP responses of the health endpoints, which `create_app` and the web frameworks share."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from http import HTTPStatus

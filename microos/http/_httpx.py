@@ -3,8 +3,6 @@
 `router/_http/call.py` has the rules, which the adapter for Requests (`_requests.py`) shares.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

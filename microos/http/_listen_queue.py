@@ -16,8 +16,6 @@ timeout. This module is sans-I/O.
 Source: Maurer, "Fail at Scale" (ACM Queue, 2015), for cutting the allowed wait under overload.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from statistics import median

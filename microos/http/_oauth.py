@@ -26,8 +26,6 @@ Any node can continue a login that started on another node. The underlying logic
 Sources: RFC 6749, RFC 7636 (PKCE), RFC 9207 (`iss`), RFC 9700 (best current practice).
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence

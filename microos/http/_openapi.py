@@ -6,8 +6,6 @@ The document also describes the running services: each service endpoint has its 
 Source: OpenAPI 3.1.1, whose schemas are JSON Schema 2020-12.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """The pools for which requests wait, by the rule of `_admin/web/shares.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import threading

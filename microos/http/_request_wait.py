@@ -6,8 +6,6 @@ WSGI nor ASGI passes on the socket, so each server needs its own way to find it
 neither, the wait is unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, MutableMapping
@@ -56,7 +54,7 @@ def _asgi_socket(scope: WebRequest) -> Any:
     # can't get there through `receive`, because middleware such as Sentry's replaces that.
     try:
         frame = asyncio.current_task().get_coro().cr_frame  # type: ignore[union-attr]
-    except (RuntimeError, AttributeError):  # This isn't asyncio, or not a native coroutine.
+    except RuntimeError, AttributeError:  # This isn't asyncio, or not a native coroutine.
         return None
     return uvicorn.asgi_socket(frame, scope) or gunicorn.asgi_socket(frame, scope)
 

@@ -3,8 +3,6 @@
 `router/_http/call.py` has the rules, which the transport for httpx (`_httpx.py`) shares.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import urlsplit
 from urllib.request import getproxies

@@ -1,7 +1,5 @@
 """The responses to Prometheus: `/metrics` for this process, and `/metrics/cluster` for all."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from typing import Any

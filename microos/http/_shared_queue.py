@@ -5,8 +5,6 @@ watches all of them together. It only sheds the routes that have slowed down, an
 have at once, so that one route's trouble never gets the others shed. This module is sans-I/O.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 import msgspec

@@ -13,8 +13,6 @@ is up to us how long it takes. Otherwise, a few slow visitors could get everyone
 It counts both for its route and for the queue that routes may share (`_shared_queue.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

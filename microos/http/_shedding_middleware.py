@@ -4,8 +4,6 @@ This comes ahead of the application's middleware, which would make a rejection e
 where requests queue. No router has seen the request by then, so we look its route up ourselves.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator

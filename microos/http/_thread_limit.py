@@ -20,8 +20,6 @@ The line is behind the shedder, which counts the wait as latency and so keeps th
 Source: https://github.com/fastapi/fastapi/issues/3205 and /pull/12066, for the deadlock.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections import OrderedDict
 from collections.abc import Callable

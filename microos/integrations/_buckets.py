@@ -1,7 +1,5 @@
 """What the backends for other libraries share when they keep their data in a bucket."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

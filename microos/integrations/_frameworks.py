@@ -7,8 +7,6 @@ call. Only a rejection therefore reveals its message, and a missing service is a
 site.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import threading

@@ -9,8 +9,6 @@ work, and it learns of their loss by itself. So we go by who enters the block: o
 run the request, or the thread in which FastAPI enters a `def` dependency.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

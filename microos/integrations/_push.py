@@ -1,7 +1,5 @@
 """Connections over which an ASGI application pushes data: WebSockets and server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ therefore carries an HMAC, keyed with the application's secret, of its bucket, k
 value that was forged or copied from another key counts as missing.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ Each window is a single value, so one `Bucket.update` checks the limit and recor
 concurrent workers can't exceed the limit together. Timestamps come from the workers' wall clocks.
 """
 
-from __future__ import annotations
-
 from math import floor
 
 import msgspec

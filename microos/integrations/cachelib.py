@@ -5,8 +5,6 @@ SESSION_CACHELIB = BucketCache("sessions", secret_key=SECRET_KEY)
 CACHE_TYPE = "microos.integrations.flask.create_cache"
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from math import inf

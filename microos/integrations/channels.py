@@ -7,8 +7,6 @@ Channels calls the layer from any thread and event loop, including the short-liv
 `_node/mailboxes.py`, which live in the node's thread.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Coroutine, Mapping
 from typing import Any, ClassVar, TypeVar

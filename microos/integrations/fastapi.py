@@ -1,7 +1,5 @@
 """The FastAPI integration: `install`, `push_to_websocket`, and dependencies for the node."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from microos import blocking

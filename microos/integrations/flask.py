@@ -1,7 +1,5 @@
 """The Flask extension, which runs a node in each worker process."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

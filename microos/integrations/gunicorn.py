@@ -5,8 +5,6 @@
 If you have a `gunicorn.conf.py`, import `post_worker_init` into it instead.
 """
 
-from __future__ import annotations
-
 import sys
 
 from microos._base.python.exports import dir_of_exports

@@ -4,8 +4,6 @@ Importing this module registers the URI schemes `microos://` and `async+microos:
 FastAPI and Starlette integrations import it for you.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -10,8 +10,6 @@ trivial request, so the outer one does everything else as well, and the inner on
 the application has middleware.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -3,8 +3,6 @@
 Threads: any.
 """
 
-from __future__ import annotations
-
 from microos._base import limits
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds, require_str

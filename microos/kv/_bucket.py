@@ -18,8 +18,6 @@ Raft log, and `EngineBucket` on an external server such as Redis.
 Threads: any. Operations start in their caller's thread, and a bucket's attributes never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from functools import partial

@@ -3,8 +3,6 @@
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 

@@ -6,8 +6,6 @@ own, and the failures are reported together at the end.
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NoReturn, TypeVar
 

@@ -3,8 +3,6 @@
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from inspect import isclass
 from typing import Any, TypeVar, overload

@@ -7,8 +7,6 @@ Whoever removes an ID from the index owns that message, so it is delivered at mo
 has a TTL, so a queue that nobody reads leaves nothing behind.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 from microos._kernel.local.runtime import Runtime

@@ -5,8 +5,6 @@ special characters stays as it is, so that error trackers still get its template
 application's formatter still formats its exception.
 """
 
-from __future__ import annotations
-
 import logging
 
 from microos._base.telemetry.log_record import escape_for_terminal

@@ -6,8 +6,6 @@ process writes to a separate file whose name includes the process ID. Those are 
 tells them from the files of the processes that have exited.
 """
 
-from __future__ import annotations
-
 import fcntl
 import glob
 import os
@@ -166,7 +164,7 @@ def _is_in_use(path: Path) -> bool:
         with open(path, "r+b", buffering=0) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             fcntl.flock(file, fcntl.LOCK_UN)  # A child forked just now would keep it otherwise.
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return True
     except OSError:  # Only its backups are left, or the file system has no locks.
         return False
@@ -185,5 +183,5 @@ def _first_timestamp(path: str) -> float:
         with open(path, encoding="utf-8") as file:
             timestamp = msgspec.json.decode(file.readline(limits.LOG_LINE_MAX))["@timestamp"]
         return datetime.fromisoformat(timestamp).timestamp()
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return time.time()

@@ -8,8 +8,6 @@ Both formatters also accept plain `logging` records and structlog records.
 Source: Elastic Common Schema 1.6, as written by the ecs-logging library.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -11,8 +11,6 @@ handlers by `LogKey`. The worker's own filters and formatters see the task's sim
 variables, which travel with the copy.
 """
 
-from __future__ import annotations
-
 import logging
 import pickle
 import re

@@ -5,8 +5,6 @@ falls to us to make the standard library's file handlers safe to share, and to p
 threads, connections and lock files with which a process can't be forked.
 """
 
-from __future__ import annotations
-
 import fcntl
 import io
 import logging

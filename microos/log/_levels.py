@@ -4,8 +4,6 @@ The overrides are stored in the replicated config store, so they also apply to n
 later.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from math import inf

@@ -12,8 +12,6 @@ Every call site is rate-limited by a token bucket. If messages are dropped, the 
 the same call site reports the number dropped, as in `suppressed=4200`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Implements `node.logs`, which reads recent log lines from every node in the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from math import inf
 

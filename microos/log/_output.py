@@ -12,8 +12,6 @@ Logging can't deadlock in a signal handler or a forked child, because the queues
 the outputs bypass Python's buffered I/O.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """An in-memory ring buffer of the process's most recent log lines, which other nodes can query."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -8,8 +8,6 @@ If the root logger has a `LastingHandler`, the process's logging is ours, and al
 Otherwise it is the application's, and only microos's own loggers stay enabled.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

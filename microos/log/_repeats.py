@@ -12,8 +12,6 @@ The rate limit in `_logger.py` can't do this, because it goes by call site. The 
 handlers share one, so a frequent error would hide a rare one.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

@@ -1,7 +1,5 @@
 """Adds up series, whether they are numbers, distributions or the parts of a classic histogram."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 

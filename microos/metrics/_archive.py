@@ -10,8 +10,6 @@ member only because it can then combine their writes.
 Only members load this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -7,8 +7,6 @@
 Every step has a timeout and none needs a quorum. Whatever couldn't be read is reported as missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial

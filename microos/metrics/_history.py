@@ -9,8 +9,6 @@ also sends its new outgoing calls to the archive (`_archive.py`), where they out
 lacks CPU time, it only sends them once a minute.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from math import inf

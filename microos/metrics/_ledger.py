@@ -126,7 +126,7 @@ class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
     missing_since: _MissingSince = {}
     """By metric, the Unix time since which no process has reported each series that can expire."""
 
-    def with_report(self, reporter: str, metrics: MetricSets) -> "LedgerTotals":
+    def with_report(self, reporter: str, metrics: MetricSets) -> LedgerTotals:
         """Return the record with a process's newer values, or itself if there are none."""
         if reporter in self.closed:
             return self  # Its final counts are in `exited`, so a late report would count twice.
@@ -161,27 +161,27 @@ class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
         entries[reporter] = new_entry
         return replace(self, exited=exited, entries=entries)
 
-    def without_entry(self, reporter: str) -> "LedgerTotals":
+    def without_entry(self, reporter: str) -> LedgerTotals:
         """Return the record with a process's entry added to `exited`."""
         entries = dict(self.entries)
         entry = entries.pop(reporter, {})
         return replace(self, exited=sum_metrics([self.exited, entry]), entries=entries)
 
-    def without_stale_entries(self) -> "LedgerTotals":
+    def without_stale_entries(self) -> LedgerTotals:
         """Return the record with all but the `ENTRIES_MAX` newest entries added to `exited`."""
         totals = self
         for reporter in list(self.entries)[:-ENTRIES_MAX]:
             totals = totals.without_entry(reporter)
         return totals
 
-    def with_exit(self, reporter: str) -> "LedgerTotals":
+    def with_exit(self, reporter: str) -> LedgerTotals:
         """Return the record with a process closed, so that its late reports aren't added again."""
         if reporter in self.closed:
             return self
         closed = (*self.closed[-PROCESSES_MAX:], reporter)
         return replace(self.without_entry(reporter), closed=closed)
 
-    def without_metrics(self, keys: Collection[str]) -> "LedgerTotals":
+    def without_metrics(self, keys: Collection[str]) -> LedgerTotals:
         """Return the record without some metrics, in all of its parts."""
 
         def prune(metrics: MetricSets) -> MetricSets:
@@ -191,9 +191,7 @@ class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
         missing = {key: each for key, each in self.missing_since.items() if key not in keys}
         return replace(self, exited=prune(self.exited), entries=entries, missing_since=missing)
 
-    def without_expired_series(
-        self, reports: Collection[MetricReport], now: float
-    ) -> "LedgerTotals":
+    def without_expired_series(self, reports: Collection[MetricReport], now: float) -> LedgerTotals:
         """Return the record without the platform's series that nobody has reported for `TTL`.
 
         Args:
@@ -219,7 +217,7 @@ class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
 
         return replace(self._with_only(is_kept), missing_since=missing_since)
 
-    def with_only_callees(self, known: Collection[str]) -> "LedgerTotals":
+    def with_only_callees(self, known: Collection[str]) -> LedgerTotals:
         """Return the record without the attempts that were sent to nodes other than `known`."""
 
         def is_kept(key: str, series: SeriesKey) -> bool:
@@ -228,7 +226,7 @@ class LedgerTotals(msgspec.Struct, frozen=True, array_like=True):
 
         return self._with_only(is_kept)
 
-    def _with_only(self, is_kept: Callable[[str, SeriesKey], bool]) -> "LedgerTotals":
+    def _with_only(self, is_kept: Callable[[str, SeriesKey], bool]) -> LedgerTotals:
         """Return the record with only some series of the platform's histograms."""
 
         def prune(metrics: MetricSets) -> MetricSets:

@@ -4,8 +4,6 @@ Cluster-wide values come from the same collection as `/metrics/cluster` (`_gathe
 include the counts of processes that have exited (`_ledger.py`).
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 

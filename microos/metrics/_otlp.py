@@ -6,8 +6,6 @@ OpenTelemetry's exponential histograms, so the conversion is lossless.
 Source: https://opentelemetry.io/docs/specs/otel/metrics/data-model
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

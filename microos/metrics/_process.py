@@ -5,8 +5,6 @@ one of them reports these metrics at a time, and it leaves out what its predeces
 forked child likewise leaves out the counts that it inherited.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -11,8 +11,6 @@ Source: https://prometheus.io/docs/instrumenting/exposition_formats and the Open
 specification 1.0.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache

@@ -7,8 +7,6 @@ A client has a member respond to its scrapes, because it doesn't hold the state 
 metrics describe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from math import inf

@@ -1,7 +1,5 @@
 """The base class for exporters that push metrics from a background thread."""
 
-from __future__ import annotations
-
 import logging
 from typing import Self
 

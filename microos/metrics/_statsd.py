@@ -12,8 +12,6 @@ Sources: https://github.com/statsd/statsd/blob/master/docs/metric_types.md, the 
 and Telegraf's statsd input.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterable, Iterator

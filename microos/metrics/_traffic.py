@@ -9,8 +9,6 @@ the points outside the node's thread, so that this work doesn't block the node's
 A value that wasn't measured is None, never 0.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from functools import cached_property

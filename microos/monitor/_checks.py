@@ -12,8 +12,6 @@ Checks are declared with `Service.check`. `_kernel/membership/health.py` gossips
 service health to the other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from inspect import iscoroutinefunction

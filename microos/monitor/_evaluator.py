@@ -8,8 +8,6 @@ arrive close together share one evaluation. Testing the network costs every node
 handshakes, so a poll uses the previous results and refreshes them in the background.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -8,8 +8,6 @@ directory. Workers that are stopping don't count, because the rest carry on with
 reasons contain no addresses or exception text, because anyone may request them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Service and node health is disseminated by gossip, so it can be read locally. Ch
 statistics aren't replicated, so reading them requires querying every node.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cached_property
 from typing import TYPE_CHECKING

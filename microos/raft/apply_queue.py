@@ -6,8 +6,6 @@
 Source: etcd-io/raft, log.go.
 """
 
-from __future__ import annotations
-
 from microos._base.types import Index
 from microos.raft.entry import RaftEntry
 from microos.raft.log import RaftLog, entry_size

@@ -13,8 +13,6 @@ until the joint configuration ends, so that no node is ever both a voter and a l
 Source: Ongaro, dissertation, §4.1-4.3; etcd-io/raft, confchange/confchange.go.
 """
 
-from __future__ import annotations
-
 from microos._base.types import NodeId
 from microos.raft.entry import Configuration, ConfigurationChange
 

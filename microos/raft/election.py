@@ -17,8 +17,6 @@ votes (see `timeout_for`).
 Source: Ongaro, dissertation, §3.4, §3.6.1, §4.2.3, §9.6; etcd-io/raft, raft.go.
 """
 
-from __future__ import annotations
-
 import math
 from enum import Enum
 

@@ -8,8 +8,6 @@
 Source: Ongaro, dissertation, §3.6.2, §3.10, §4.3, §6.2; etcd-io/raft, raft.go.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -20,8 +20,6 @@ index and term, they are identical up to that entry.
 Source: Ongaro, dissertation, §3.5; etcd-io/raft, log.go and log_unstable.go.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -13,8 +13,6 @@ doesn't trigger a write by itself; the new value is piggybacked on the next batc
 Source: etcd-io/raft, raft.go (asynchronous storage writes).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import NamedTuple

@@ -19,8 +19,6 @@ Source: Ongaro, dissertation, §10.2.1 (pipelining); etcd-io/raft, tracker/progr
 tracker/inflights.go, including their handling of stale responses.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum

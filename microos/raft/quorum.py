@@ -12,8 +12,6 @@ Source: Ongaro, "Consensus: Bridging Theory and Practice" (2014), §4.3; etcd-io
 quorum/majority.go and quorum/joint.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from enum import Enum
 

@@ -21,8 +21,6 @@ Source: Ongaro, dissertation, §6.4; etcd-io/raft, read_only.go; etcd#20418 for 
 effect of a reused context.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

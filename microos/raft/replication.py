@@ -20,8 +20,6 @@ Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorit
 (2014), §5.3, §5.4.2; dissertation, §3.5, §3.6.2, §10.2.1; etcd-io/raft, raft.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from microos._base.overload.window import TransferWindow

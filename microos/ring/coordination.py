@@ -20,8 +20,6 @@ Source: Birrell and Nelson, "Implementing Remote Procedure Calls" (TOCS 1984), Â
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Container
 from math import inf

@@ -18,8 +18,6 @@ heap in place of the wheel so that no periodic tick is needed.
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 from math import ceil, inf
 from typing import Generic, TypeVar

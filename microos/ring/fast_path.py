@@ -28,8 +28,6 @@ system" (LADIS 2009).
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from math import inf

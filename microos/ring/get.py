@@ -10,8 +10,6 @@ Cassandra's blocking read repair.
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import field

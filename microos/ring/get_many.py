@@ -10,8 +10,6 @@ doesn't allocate a state object for each key.
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from msgspec import field

@@ -28,8 +28,6 @@ Invariants:
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from microos._base.types import Version

@@ -33,8 +33,6 @@ Thorup, Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
 Threads: any.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction

@@ -36,8 +36,6 @@ Source: the acceptor in Lamport, "Paxos Made Simple" (2001), §2.2.
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

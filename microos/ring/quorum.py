@@ -16,8 +16,6 @@ Ongaro's dissertation.
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from microos.ring.ring import ReplicaOwner, ReplicaSet, ReplicaSets, distinct_owners

@@ -14,8 +14,6 @@ values.
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from msgspec import field

@@ -36,8 +36,6 @@ Invariants:
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from math import inf

@@ -15,8 +15,6 @@ Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014). The timestamp 
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from microos._base.timing.hlc import COUNTER_BITS
 from microos.errors import RemoteProtocolError
 

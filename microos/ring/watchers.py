@@ -10,8 +10,6 @@ per key. A stream expires if the watching node stops polling. The client side is
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Iterator
 from math import inf

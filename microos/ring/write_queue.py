@@ -6,8 +6,6 @@ other's ballots (`conditional_write.py`). Only the operation at the front of a q
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, KeysView
 

@@ -13,8 +13,6 @@ records the outcome while holding `shared_state.lock`.
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import cached_property

@@ -11,8 +11,6 @@ Policies apply to endpoint patterns, and the most specific pattern wins:
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from microos._base.concurrency import shared_state

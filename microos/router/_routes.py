@@ -13,8 +13,6 @@ every second for the outcomes of their calls, and `router/_splits/rollback.py` j
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from math import inf

@@ -6,8 +6,6 @@ Threads: node only. Data paths look up endpoints without a lock, and change them
 `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any

@@ -3,8 +3,6 @@
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal
 

@@ -3,8 +3,6 @@
 Threads: any.
 """
 
-from __future__ import annotations
-
 from microos._base import limits
 from microos.errors import (
     LimitError,

@@ -40,8 +40,6 @@ call carries the full token again.
 Threads: one at a time, like the `CallDriver` that owns the connection.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from math import inf

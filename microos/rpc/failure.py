@@ -9,8 +9,6 @@ rather than rejected, because the caller must always receive an error.
 Threads: any.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

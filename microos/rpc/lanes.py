@@ -23,8 +23,6 @@ Store-and-Forward Deadlock in Computer Networks" (1985), for one buffer class pe
 Threads: one at a time, like the `RpcConnection` that owns it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from math import inf

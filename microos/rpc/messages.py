@@ -91,7 +91,7 @@ class CancelReason(IntEnum):
     """
 
     @classmethod
-    def _missing_(cls, value: object) -> "CancelReason":
+    def _missing_(cls, value: object) -> CancelReason:
         return cls.UNKNOWN
 
 

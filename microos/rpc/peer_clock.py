@@ -20,8 +20,6 @@ Source: Cristian, "Probabilistic Clock Synchronization" (1989).
 Threads: one at a time, like the `RpcConnection` that owns it.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from microos.rpc.messages import FOREVER_MS, CallFrame, ClockResponse

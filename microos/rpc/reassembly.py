@@ -13,8 +13,6 @@ Threads: one at a time, like the `RpcConnection` that owns it. Only the node's `
 shared.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from functools import cache
 from io import BytesIO

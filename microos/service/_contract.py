@@ -5,8 +5,6 @@ The schemas were written when the handlers were declared, so this runs no applic
 Threads: any.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any
 

@@ -7,8 +7,6 @@ A hook runs from start to finish in one task or thread, so it can keep a task gr
 thread-bound connection open across its `yield`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from inspect import isasyncgenfunction

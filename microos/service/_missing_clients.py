@@ -7,8 +7,6 @@ that have it are left out, because we could only guess their types.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -20,8 +20,6 @@ RPC handler's `Endpoint`, such as `payments.charge`, is stored as an attribute o
 Threads: any. Nodes only read a service.
 """
 
-from __future__ import annotations
-
 from collections.abc import (
     AsyncIterator,
     Callable,

@@ -8,8 +8,6 @@ group is like that of a service which is down: its events wait, and its lag is r
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from math import inf

@@ -5,8 +5,6 @@ Sources: Standard Webhooks 1.0.0, and the structured mode of the CloudEvents HTT
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 kafka[s]://[USER:PASSWORD@]HOST:PORT[,HOST:PORT...][?OPTION=VALUE&...]
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote
 

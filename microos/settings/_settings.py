@@ -215,7 +215,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         _record_arguments(self, given)
 
     @classmethod
-    def local(cls, **changes: Any) -> "Settings":
+    def local(cls, **changes: Any) -> Settings:
         """Return the preset for nodes on a single machine, which has short timeouts.
 
         Args:
@@ -224,7 +224,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         return cls(**_preset_sections("local")).replace(**changes)
 
     @classmethod
-    def lan(cls, **changes: Any) -> "Settings":
+    def lan(cls, **changes: Any) -> Settings:
         """Return the preset for nodes on a local network, which is every field's default.
 
         Args:
@@ -233,7 +233,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         return cls(**_preset_sections("lan")).replace(**changes)
 
     @classmethod
-    def wan(cls, **changes: Any) -> "Settings":
+    def wan(cls, **changes: Any) -> Settings:
         """Return the preset for geographically distant nodes, which has long timeouts.
 
         Args:
@@ -249,7 +249,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         *,
         defaults: Mapping[str, Any] | None = None,
         **arguments: Any,
-    ) -> "Settings":
+    ) -> Settings:
         """Return validated settings from a preset, a file, the environment and the arguments.
 
         The sources are applied in that order, and later sources override earlier ones.
@@ -294,7 +294,7 @@ class Settings(Section, frozen=True, kw_only=True, dict=True):
         _record_arguments(settings, flatten(arguments, ""))
         return settings
 
-    def replace(self, **changes: Any) -> "Settings":
+    def replace(self, **changes: Any) -> Settings:
         """Return a copy of these settings with some fields changed.
 
         Args:

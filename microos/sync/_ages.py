@@ -1,7 +1,5 @@
 """Measures how long each lock has been held, for metrics, health rules and `microos locks`."""
 
-from __future__ import annotations
-
 from microos._base.telemetry.metric_registry import MetricFamily
 from microos._kernel.kernel import Kernel
 from microos.errors import (

@@ -5,8 +5,6 @@ resigns if a better one is waiting. A task therefore never stops for an instance
 declare it, or that can't campaign.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -26,8 +26,6 @@ distributed locking" (2016), fencing tokens.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -827,7 +825,7 @@ class Lock(Handle):
             # The caller needn't deal with the uncertainty. `_may_be_in_log` is still set, so
             # `_acquire_in` withdraws the request in case it was committed.
             raise NoQuorumError(f"{self._label} was not acquired: {error}") from error
-        except (RejectedError, UnavailableError):  # There is nothing to cancel.
+        except RejectedError, UnavailableError:  # There is nothing to cancel.
             self._may_be_in_log = False
             raise
 

@@ -1,7 +1,5 @@
 """The cluster-level metrics of locks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from heapq import nlargest

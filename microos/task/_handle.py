@@ -4,8 +4,6 @@ An error from `result` says whether the task may have run. Only `RejectedError` 
 outage or a rejection of just the last attempt is reported as `UncertainError` or `RemoteError`.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import (
     Any,

@@ -6,8 +6,6 @@ A task is stored in the Raft log, whose state machine assigns it to a worker wit
 (`_queue/state_machine.py`). That worker runs it and reports its outcome (`_workers/worker.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from numbers import Real

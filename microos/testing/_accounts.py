@@ -1,7 +1,5 @@
 """Sets up the accounts and the policy of a test cluster, whether it is real or simulated."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager
 

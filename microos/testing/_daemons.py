@@ -8,8 +8,6 @@
 Tests shouldn't sleep for a fixed time. Poll for a condition with a generous timeout instead.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Lets a test skip the delays of tasks and events."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Any, overload
 

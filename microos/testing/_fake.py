@@ -1,7 +1,5 @@
 """Stands in for a service of another code base, with the declarations in its generated client."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, contextmanager

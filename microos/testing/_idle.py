@@ -6,8 +6,6 @@ before we look at the tasks. The cluster is idle if two rounds in a row find not
 has been started in between (Mattern's four-counter method for detecting termination).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Any, NamedTuple, overload
 

@@ -1,7 +1,5 @@
 """Runs several nodes inside the test process, connected over loopback."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
 from contextlib import AsyncExitStack, ExitStack

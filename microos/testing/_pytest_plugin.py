@@ -12,8 +12,6 @@ pytest loads this plugin wherever microos is installed, so the fixtures import t
 lazily.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack

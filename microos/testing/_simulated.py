@@ -1,7 +1,5 @@
 """Runs a test function on a simulated cluster (`_sim/cluster.py`), or on several."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import closing
@@ -277,7 +275,7 @@ class _SimulatedTest:
     async def _run_test(self, nodes: Any) -> None:
         try:
             await self._test(nodes)
-        except (trio.Cancelled, GeneratorExit):
+        except trio.Cancelled, GeneratorExit:
             raise
         # This includes the outcomes of `pytest.fail` and `pytest.skip`, which aren't errors and
         # would otherwise be wrapped on their way out.

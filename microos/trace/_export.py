@@ -8,8 +8,6 @@ has caught up.
 Source: the JSON format of Zipkin's API v2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from http.client import HTTPException
 from typing import Any

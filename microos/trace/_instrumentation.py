@@ -5,8 +5,6 @@ A database driver is patched where it connects, so earlier connections are never
 `instrument` is called as soon as a process knows its settings, rather than when its node opens.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -10,8 +10,6 @@ leaves OpenTelemetry's context alone. Otherwise, a provider that the application
 adopt our sampling decision, and lose 99% of its spans.
 """
 
-from __future__ import annotations
-
 # A provider uses a thread pool after a fork, and deadlocks unless the pool's hook has run first.
 import concurrent.futures.thread  # noqa: F401
 import os

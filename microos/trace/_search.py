@@ -8,8 +8,6 @@ Only the last step can tell whether a trace failed, because the node on which a 
 doesn't know that the caller's retry succeeded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, zip_longest

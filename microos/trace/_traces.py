@@ -8,8 +8,6 @@ a single node, the first replica owner of the trace's key, so that the trace isn
 exported twice.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Arranges the spans of a trace as a tree."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ If a request has a `traceparent` header, its span is added to the trace that the
 Each response is also counted by route and status, which gives the application an error rate.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, MutableMapping
 from contextlib import nullcontext, suppress

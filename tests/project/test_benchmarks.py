@@ -1,7 +1,5 @@
 """Checks how benchmarks find regressions and missed goals, without measuring anything."""
 
-from __future__ import annotations
-
 import importlib
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Checks that every setting, command, metric and error has an anchor in the reference."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

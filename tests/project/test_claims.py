@@ -5,8 +5,6 @@ bare `::test_name` refers to the file that was cited last. A measurement is cite
 `benchmarks/results/`. Citations count anywhere on a page, including HTML comments.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ Simulated code must replay exactly from a seed, so it may only use what its call
 tests parse every module and report violations. A line marked `# det: <reason>` is exempt.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks that generated pages, the navigation and the names in the runbooks are up to date."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

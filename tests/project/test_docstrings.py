@@ -5,8 +5,6 @@ already imported. The first statement that mentions `node` without defining it o
 cluster, which serves every `Service` that the example has created so far.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import doctest

@@ -1,7 +1,5 @@
 """Checks that every guide and example has a clean environment, and that those are really clean."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -4,8 +4,6 @@
 tests.support.public_api`.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Checks that the glossaries list the terms that the source defines, with one meaning each."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules of `tests/README.md`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

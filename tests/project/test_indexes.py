@@ -1,7 +1,5 @@
 """Checks that the index of the examples and the Makefile's help leave nothing out."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

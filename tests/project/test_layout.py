@@ -1,7 +1,5 @@
 """Rules for the source tree that the import contracts in `pyproject.toml` can't express."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """Checks that every Markdown file in the repository works on GitHub, not only on the site."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

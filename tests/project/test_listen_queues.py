@@ -4,8 +4,6 @@ A long one would make every request late during a spike. But elsewhere, a short 
 excess from us, so that visitors get a timeout instead of a 503.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import socket

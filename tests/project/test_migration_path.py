@@ -1,7 +1,5 @@
 """Checks that moving an application off Redis and Celery stays a short read."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The package works without its source files, its metadata and a directory of its own."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import zipfile

@@ -1,7 +1,5 @@
 """Every test runs in the gate or in a part of `make test-all`, and every part runs each night."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -4,8 +4,6 @@ A node with `--http` must not listen on all of a machine's addresses, because on
 public.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -4,8 +4,6 @@ Nothing else notices when a member is renamed or moved, and its old name stays b
 The classes are read from the source, because most instance attributes exist only at run time.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

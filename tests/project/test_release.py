@@ -1,7 +1,5 @@
 """The distributions are complete and installable, and the installation instructions work."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

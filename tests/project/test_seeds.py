@@ -1,7 +1,5 @@
 """Simulated tests take their seed from `--seed`, and a failure says how to replay it."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -3,8 +3,6 @@
 `tests/api/behavior/test_threads.py` applies the tracer to real nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from runpy import run_path

@@ -7,8 +7,6 @@ In each round, pytest runs the tests marked `fuzz` with seeds that count up from
 A seed that gets stuck fails after `faulthandler_timeout`, like any other test.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import subprocess

@@ -16,8 +16,6 @@ attempt that reaches it, or list it below with the reason why it needs none.
 
 # ruff: noqa: RUF024  # The arguments that operations share are never modified.
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable

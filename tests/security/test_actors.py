@@ -1,7 +1,5 @@
 """Whose permissions apply to an operation, and who checks them."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 from math import inf

@@ -1,7 +1,5 @@
 """The cluster secret has no default, can't be bypassed, and can be replaced."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

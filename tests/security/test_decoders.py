@@ -1,7 +1,5 @@
 """Given a mutated message, every decoder either returns a value or raises a protocol error."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

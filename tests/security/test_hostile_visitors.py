@@ -1,7 +1,5 @@
 """Nothing that a site's visitor sends makes a healthy instance lose its traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

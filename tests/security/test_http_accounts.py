@@ -4,8 +4,6 @@
 the library, with the actor that a request to the HTTP API has.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 
 import pytest

@@ -1,7 +1,5 @@
 """What unauthenticated HTTP clients can claim about themselves, and learn about the node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

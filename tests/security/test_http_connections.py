@@ -1,7 +1,5 @@
 """Unauthenticated clients can't exhaust a node's HTTP server, or keep others out of it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import resource

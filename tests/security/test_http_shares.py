@@ -4,8 +4,6 @@ and nobody holds more than half of anything that the API's callers share.
 The requests go straight to the ASGI application, so that a test decides when a body arrives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

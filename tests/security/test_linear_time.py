@@ -4,8 +4,6 @@ The work that `re` and `str` do can't be counted, so these tests compare the CPU
 for two sizes of the same input. Neither a slow machine nor a busy one changes that ratio.
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import importlib

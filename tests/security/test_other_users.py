@@ -1,7 +1,5 @@
 """A cluster without a secret admits only its own user, whatever others send, forward or replay."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Input that is far past a limit is refused before it is read or expanded."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

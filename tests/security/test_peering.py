@@ -1,7 +1,5 @@
 """Each side of a peering attacks the other, holding the credential."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections import Counter

@@ -3,8 +3,6 @@
 `test_peering_socket.py` checks the limits on what is sent over one.
 """
 
-from __future__ import annotations
-
 import logging
 import resource
 import socket

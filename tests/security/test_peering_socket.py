@@ -1,7 +1,5 @@
 """An importer with a valid credential can't make its sockets hold unlimited memory or tasks."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Files that another user could have planted decide nothing, whereas volumes keep working."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """No error quotes a secret that was given in the wrong place or in the wrong form."""
 
-from __future__ import annotations
-
 import io
 import traceback
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Whoever may register an instance can't reach, replace or read anything else with that right."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """An eavesdropper gains nothing by replaying or altering a cluster's encrypted traffic."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 

@@ -4,8 +4,6 @@ Each worst case builds a state of size `n`, and a command that may grow with it.
 number of lines of Python that applying it runs, and the work per byte of command must not grow.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Self, get_args

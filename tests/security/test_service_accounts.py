@@ -1,7 +1,5 @@
 """A service's account can't be borrowed by its callees, or grant more than it has."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from math import inf

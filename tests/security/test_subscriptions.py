@@ -1,7 +1,5 @@
 """A subscription gives its owner no event, group, network or capacity that isn't its own."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

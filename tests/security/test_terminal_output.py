@@ -1,7 +1,5 @@
 """Stored text stays text in a terminal: it can't forge a line or send a control sequence."""
 
-from __future__ import annotations
-
 import json
 import logging
 import re

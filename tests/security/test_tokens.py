@@ -1,7 +1,5 @@
 """Forged tokens and codes achieve nothing and cost little, and no secret can be stolen."""
 
-from __future__ import annotations
-
 from base64 import b64encode, urlsafe_b64encode
 from collections import Counter
 from functools import partial

@@ -3,8 +3,6 @@
 A different TMPDIR and XDG_RUNTIME_DIR stand in for a different user.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -18,8 +18,6 @@ The left half of the table is for one operation at a time, and the right half fo
 such as heartbeats. These tests aren't marked `slow`, so that `make test` runs them.
 """
 
-from __future__ import annotations
-
 import cProfile
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Lets a test choose whose permissions apply, and expect denials."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from contextlib import AbstractContextManager
 from typing import Any

@@ -1,7 +1,5 @@
 """Control socket messages with decoded bodies, so that tests can compare them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, cast
 

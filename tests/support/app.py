@@ -31,7 +31,6 @@ is set. The marker `app` changes that:
     @pytest.mark.app(roles=["client"])        the test chooses the role of each node itself
 """
 
-from __future__ import annotations
 import __future__
 
 import ast

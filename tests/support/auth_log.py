@@ -1,7 +1,5 @@
 """Applies commands to the auth state machine, without a node."""
 
-from __future__ import annotations
-
 import msgspec
 
 from microos._base.encoding.codec import encode

@@ -16,8 +16,6 @@ The application is the module `tasks`. Its source follows `PREAMBLE`, which defi
 and `wait_for`.
 '''
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A server on loopback for `config.url`, whose response a test can change."""
 
-from __future__ import annotations
-
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread

@@ -1,7 +1,5 @@
 """Access to the internals of a node's data paths, for tests that otherwise use the public API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

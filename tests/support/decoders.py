@@ -1,7 +1,5 @@
 """Finds every decoder in the package."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import cache
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Django's settings are global, so all tests in a process share one configuration."""
 
-from __future__ import annotations
-
 import django
 from django.conf import settings
 

@@ -11,8 +11,6 @@ development environment, so they have the versions in constraints.txt and are al
 That makes an environment cheap enough for each test process to build its own.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

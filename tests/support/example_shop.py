@@ -1,7 +1,5 @@
 """Copies `examples/shop`, so that tests can run it without writing to the repository."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds the code and the commands in a guide, and runs them in a folder of their own."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

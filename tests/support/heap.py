@@ -1,7 +1,5 @@
 """Heap snapshots: what a node keeps alive, and which attribute holds it."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections import Counter, deque

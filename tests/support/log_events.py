@@ -1,7 +1,5 @@
 """Finds the lines that nodes have logged with `log_event`."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, TypeGuard
 

@@ -1,7 +1,5 @@
 """Random histories of log operations, and the expected state after each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The parts of `make test-all`, which `tests/README.md` describes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]

@@ -1,7 +1,5 @@
 """Takes the previous release from the repository's history, for the tests that upgrade it."""
 
-from __future__ import annotations
-
 import subprocess
 import tarfile
 from io import BytesIO
@@ -23,7 +21,7 @@ def unpack(path: str, directory: Path) -> Path:
     try:
         command = ["git", "archive", COMMIT, path]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"the history lacks {VERSION} ({COMMIT:.8}); run `git fetch --unshallow`")
     with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         archive.extractall(directory, filter="data")

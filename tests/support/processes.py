@@ -1,7 +1,5 @@
 """Helpers for running real `microos-node` processes in a cluster with its own label."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Describes the public API. `python -m tests.support.public_api` rewrites `exports.txt`."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

@@ -3,8 +3,6 @@
 The unit of time is a request's usual budget.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable

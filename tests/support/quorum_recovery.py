@@ -1,7 +1,5 @@
 """Recovers a simulated cluster from the loss of its quorum."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from microos._kernel.formation.recovery import RecoveryReport

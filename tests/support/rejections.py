@@ -1,7 +1,5 @@
 """Overload without the load."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.overload.shedding import Admission, LoadShedder

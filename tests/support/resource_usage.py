@@ -1,7 +1,5 @@
 """Measures processes and directories on Linux. Both may disappear at any moment."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -3,8 +3,6 @@
 Every saved version is checked against these definitions, so add to them but don't change them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime

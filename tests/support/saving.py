@@ -1,7 +1,5 @@
 """The ordinary ways in which people save a text file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 WAYS: dict[str, Callable[[str], bytes]] = {

@@ -1,7 +1,5 @@
 """Runs Python code in a new process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

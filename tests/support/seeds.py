@@ -5,8 +5,6 @@ a new one, so a test has to pass on all of them. If it needs a particular order 
 arrange that order itself.
 """
 
-from __future__ import annotations
-
 DEFAULT_SEED = 0
 
 _seed = DEFAULT_SEED

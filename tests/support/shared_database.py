@@ -1,7 +1,5 @@
 """Shared helpers, and a database server for simulated nodes: `shared://NODE:PASSWORD@SERVER`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any

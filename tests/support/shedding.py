@@ -1,7 +1,5 @@
 """Lets a test decide what is shed, so that it needs no real overload."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Span recorders for tests that don't have a node."""
 
-from __future__ import annotations
-
 import time
 from random import Random
 from typing import Any

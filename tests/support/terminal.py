@@ -1,7 +1,5 @@
 """Runs `microos` in the test process, because starting a new one takes ten times as long."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A third-party backend that keeps its rows in a dictionary."""
 
-from __future__ import annotations
-
 import operator
 import threading
 from collections.abc import Mapping, Sequence

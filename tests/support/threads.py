@@ -18,8 +18,6 @@ node's does with a data connection. A stray call from another thread counts as t
 Only calls are visible, so a thread that merely reads or sets an attribute goes unnoticed.
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import re

@@ -1,7 +1,5 @@
 """Issues tokens, without a node."""
 
-from __future__ import annotations
-
 import json
 from base64 import urlsafe_b64decode
 from random import Random

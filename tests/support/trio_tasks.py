@@ -1,7 +1,5 @@
 """Lists the running trio tasks, for detecting task leaks."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import trio

@@ -1,7 +1,5 @@
 """HTTP requests to the servers that tests start."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener

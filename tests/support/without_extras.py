@@ -3,8 +3,6 @@
 After `only_core()`, importing anything else fails as if it weren't installed.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Sequence

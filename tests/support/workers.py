@@ -1,7 +1,5 @@
 """Simulated workers that share a data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 

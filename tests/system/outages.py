@@ -1,7 +1,5 @@
 """The setup that the tests of outages and of interrupted writes share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """What buckets and tables make of a commit on a SQL server: its errors, standbys and poolers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager

@@ -1,7 +1,5 @@
 """Each server stores a row that its driver reads again."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 import psycopg

@@ -1,7 +1,5 @@
 """What the previous release has stored on an engine works in this one, without an operator."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ direction. It cuts the connection, cuts the later ones as well, or has the serve
 Every attempt has keys of its own, which a second node finally reads without the proxy.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator

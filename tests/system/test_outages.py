@@ -4,8 +4,6 @@ Each real server goes through its faults under load. No operation may be rejecte
 raised `UnavailableError` must not have been applied, and the node must recover on its own.
 """
 
-from __future__ import annotations
-
 import socket
 import sqlite3
 import subprocess

@@ -10,8 +10,6 @@ The static files contain no cluster data, so they are served without authenticat
 prompts the user for a token, which it includes in each API request.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ Any local user can connect. Until a connection has shown a token, it is therefor
 and in time, and has to give way to newer ones.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import threading
@@ -138,7 +136,7 @@ class _ConsoleServer(ThreadingTCPServer):
                     await trio.lowlevel.wait_readable(self.socket)
                     try:
                         self.process_request(*self.get_request())
-                    except (OSError, RuntimeError):  # The process is out of descriptors or threads.
+                    except OSError, RuntimeError:  # The process is out of descriptors or threads.
                         await trio.sleep(0.5)
         finally:
             self.is_closed = True

@@ -14,8 +14,6 @@ any: by the owner of a Unix socket, by TLS if a cluster secret is provided, and 
 user credential (`_base/security/user_credential.py`).
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

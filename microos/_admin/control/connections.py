@@ -1,7 +1,5 @@
 """Accepts control connections, which the CLI uses to run admin operations on a node."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from microos._base import limits

@@ -20,8 +20,6 @@ items while it is doing other work. Each item is a `ResponseFrame` with the meta
 `CancelFrame`, so that the client can tell when any lock held by the call has been released.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

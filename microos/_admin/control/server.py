@@ -6,8 +6,6 @@ account's access is revoked. An error on one connection doesn't affect the other
 connection closes, its requests are cancelled and any locks that they hold are released.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial

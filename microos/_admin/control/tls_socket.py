@@ -5,8 +5,6 @@ waiting for a response while another sends a cancellation. This class protects t
 a lock. A thread releases the lock before blocking on the underlying socket.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

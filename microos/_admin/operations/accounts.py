@@ -5,8 +5,6 @@ operations require the `microos:admin` scope. Operations that declare no scope p
 authentication.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

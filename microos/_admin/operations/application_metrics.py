@@ -1,7 +1,5 @@
 """The application's own metrics, summed across the cluster and per instance, for the console."""
 
-from __future__ import annotations
-
 from math import isfinite
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Operations that back up a cluster's durable data to the client and restore it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated
 

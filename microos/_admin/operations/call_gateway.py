@@ -3,8 +3,6 @@
 Unlike `microos call`, it collects a stream into one response, and continues the client's trace.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """Operations that show the state of the cluster and remove a node from it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal

@@ -1,7 +1,5 @@
 """Operations on the cluster-wide configuration."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from math import inf
 from typing import TYPE_CHECKING, Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """HTTP-only operations for config editors, such as the one in the web console."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, Struct, UnsetType

@@ -5,8 +5,6 @@ field contains 30 data points that cover the requested `span`, and each chart co
 points.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence

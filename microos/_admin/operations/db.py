@@ -1,7 +1,5 @@
 """Operations for querying and modifying records in the databases that nodes serve."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any

@@ -1,7 +1,5 @@
 """Operations on durable events and transient pub/sub messages."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any

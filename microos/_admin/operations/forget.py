@@ -1,7 +1,5 @@
 """Operations that accept a loss: of a service, a node, events or part of the cluster's history."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Operations on the replicated key-value store."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

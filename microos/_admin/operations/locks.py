@@ -1,7 +1,5 @@
 """Operations that hold distributed locks, run leader elections, and list or evict the holders."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """Operations that show the role, load and replication lag of every node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING, Literal
 

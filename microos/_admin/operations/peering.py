@@ -1,7 +1,5 @@
 """Operations that export services and topics to other clusters, and import theirs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct

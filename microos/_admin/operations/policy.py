@@ -1,7 +1,5 @@
 """Operations on the authorization policy and the audit log."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct

@@ -3,8 +3,6 @@
 Source: https://prometheus.io/docs/prometheus/latest/http_sd/
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import TYPE_CHECKING

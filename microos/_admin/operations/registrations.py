@@ -1,7 +1,5 @@
 """Operations that register and remove the instances of HTTP services."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """Operations for inspecting KV store data placement and forcibly removing dead nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Operations that show the traffic of services, their endpoints and their instances."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any

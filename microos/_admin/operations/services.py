@@ -1,7 +1,5 @@
 """Operations that list services, call them, and route their traffic."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """Operations that enqueue, list, cancel, retry and delete tasks, and list cron schedules."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

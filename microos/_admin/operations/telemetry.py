@@ -1,7 +1,5 @@
 """Operations on the logs, metrics and traces of the whole cluster."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Annotated, Any, Literal

@@ -6,8 +6,6 @@ with Traefik's other providers, the right to register one name would let it take
 Source: https://doc.traefik.io/traefik/reference/install-configuration/providers/others/http/
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

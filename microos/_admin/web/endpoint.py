@@ -13,8 +13,6 @@ Operations run in the node's thread. A worker thread prepares each operation's a
 it and encodes its result, so that neither the node's event loop nor the server's is blocked.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence

@@ -20,8 +20,6 @@ lenient for server-side use, so this module adds batch support and stricter vali
 Sources: CloudEvents 1.0.2, its JSON event format and its HTTP protocol binding.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Mapping
 from datetime import datetime

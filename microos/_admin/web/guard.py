@@ -21,8 +21,6 @@ because browsers and curl use it to send the credentials embedded in the URL tha
 to every port on the host. Traefik's path also takes an account's secret (`http/_application.py`).
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -12,8 +12,6 @@ A read only waits before it starts, and a stream also before it hands over an it
 Threads: the node's.
 """
 
-from __future__ import annotations
-
 import time
 import types
 from collections.abc import Coroutine, Generator

@@ -11,8 +11,6 @@
 | `remote` | started a handler, which failed | 502; 503: one of its dependencies is overloaded |
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil, inf
 from typing import Any, Literal

@@ -9,8 +9,6 @@ it is, its caller is its address, because anyone could otherwise use up an accou
 naming it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator

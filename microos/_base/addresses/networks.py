@@ -1,7 +1,5 @@
 """Groups IP addresses for rate and connection limits, so that one host counts as one client."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
 

@@ -1,7 +1,5 @@
 """Builds HTTP requests. This isn't part of `urls.py` because `urllib.request` is slow to load."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from urllib.parse import unquote, urlsplit
 from urllib.request import Request

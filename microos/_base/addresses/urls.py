@@ -5,8 +5,6 @@ Source: OpenTelemetry's semantic conventions for `url.full`, which use the same 
 Threads: any.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

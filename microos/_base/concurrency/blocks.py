@@ -7,8 +7,6 @@ request. Resetting the variable would then give that request the span, or the us
 Threads: any.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar, Token
 from typing import Any, Protocol
 

@@ -3,8 +3,6 @@
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Generator
 from contextvars import Context
 from types import coroutine

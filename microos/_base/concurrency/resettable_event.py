@@ -20,8 +20,6 @@ several tasks wait, each for its own condition, the task that makes the change c
 Threads: one at a time, whichever runs the tasks that wait for the event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 
 import trio

@@ -6,8 +6,6 @@ and never across an `await`, so under the GIL a single lock per process costs no
 Threads: any.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from threading import RLock, get_ident

@@ -8,8 +8,6 @@ its caller, whether local or remote, and any variables that the handler sets are
 returns.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
@@ -95,7 +93,7 @@ class TaskPool:
     @coroutine
     def _run(
         self, scope: trio.CancelScope, job: Job, arguments: tuple[Any, ...]
-    ) -> Generator[Any, Any, None]:
+    ) -> Generator[Any, Any]:
         """Run a job in a fresh context, waking workers for the queued jobs whenever it blocks."""
         context = Context()
         running: Any = job(scope, *arguments)

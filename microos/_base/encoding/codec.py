@@ -7,8 +7,6 @@ them to `RemoteProtocolError`. Application values use a separate codec, in `micr
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Annotated, Any, Generic, TypeVar, get_origin

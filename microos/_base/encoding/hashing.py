@@ -3,8 +3,6 @@
 Threads: any.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 

@@ -1,7 +1,5 @@
 """Converts untyped values to what JSON can express, for readers that don't use microos."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

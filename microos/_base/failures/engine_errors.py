@@ -16,8 +16,6 @@ request and ends when a rotation completes.
 all engines and databases.
 """
 
-from __future__ import annotations
-
 import re
 
 from microos.errors import MicroosError, UnavailableError, UncertainError

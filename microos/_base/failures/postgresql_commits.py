@@ -18,8 +18,6 @@ it waits, so only one session per database gets that far, and the others time ou
 Source: `SyncRepWaitForLSN` in PostgreSQL's `syncrep.c`, and `RecordTransactionCommit` in `xact.c`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 ISOLATION = "ISOLATION LEVEL READ COMMITTED"

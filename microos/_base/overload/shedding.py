@@ -36,8 +36,6 @@ burst; Cardwell et al., "BBR" (ACM Queue, 2016), for taking the best recent rate
 Threads: any. A shedder isn't thread-safe, so it is either confined or used under a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from math import inf, sqrt

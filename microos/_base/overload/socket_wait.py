@@ -11,8 +11,6 @@ limit.
 Threads: any.
 """
 
-from __future__ import annotations
-
 from microos._base.overload.shedding import Admission, LoadShedder
 
 MARGIN_SHARE = 0.25

@@ -6,8 +6,6 @@ We can't call that library instead, because a loader such as django-environ does
 Threads: any.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

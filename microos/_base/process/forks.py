@@ -7,8 +7,6 @@ already exited.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Finds the command that starts another Python interpreter like the running one."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -26,8 +26,6 @@ Source: proc(5), tcp(7) and unix(7) on Linux; fsync(2), fcntl(2) and ps(1) on ma
 Threads: any.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os
@@ -352,7 +350,7 @@ def tcp_silence(sock: socket.socket) -> tuple[float, float | None]:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_TIMES.size)
         state, data_age, acknowledgment_age = _TCP_TIMES.unpack(info)
-    except (OSError, struct.error):  # It is a Unix socket, or closed, or the kernel is emulated.
+    except OSError, struct.error:  # It is a Unix socket, or closed, or the kernel is emulated.
         return 0.0, None
     if state == _TCP_CLOSE_WAIT:  # The peer's FIN was its last acknowledgment.
         return data_age / 1000, acknowledgment_age / 1000
@@ -840,7 +838,7 @@ def spare_memory() -> float:
         lines = Path("/sys/fs/cgroup/memory.stat").read_bytes().splitlines()
         usage = {name: int(size) for name, size in map(bytes.split, lines)}
         return limit - usage[b"anon"] - usage[b"shmem"]  # The page cache can be reclaimed.
-    except (OSError, ValueError, KeyError):  # Without a limit, the file says "max".
+    except OSError, ValueError, KeyError:  # Without a limit, the file says "max".
         return float("inf")
 
 
@@ -867,6 +865,6 @@ def _run_tool(*command: str) -> str:
             env={"PATH": "/bin:/usr/bin:/sbin:/usr/sbin", "LC_ALL": "C", "TZ": "UTC"},
             timeout=TOOL_TIMEOUT,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return os.fsdecode(ended.stdout)

@@ -5,8 +5,6 @@ editors and the documentation find it, and then calls `export_lazily(globals())`
 then deferred until the exported name is first accessed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dis import get_instructions

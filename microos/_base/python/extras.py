@@ -5,8 +5,6 @@ The message therefore suggests installing the extra's requirements directly, whi
 directory and regardless of how microos was installed.
 """
 
-from __future__ import annotations
-
 REQUIREMENTS = {
     "auth": ["joserfc>=1.8", "zxcvbn>=4.5"],
     "cachelib": ["cachelib>=0.13"],

@@ -6,8 +6,6 @@ startup raises an error. Code that runs later only warns, so that it can still s
 Threads: any.
 """
 
-from __future__ import annotations
-
 import atexit
 import warnings
 from typing import Any

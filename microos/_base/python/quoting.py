@@ -5,8 +5,6 @@ The error names the setting or the option, so the user can still find the value.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import re
 
 from microos._base.addresses.urls import redact_urls

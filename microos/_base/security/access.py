@@ -15,8 +15,6 @@ calling node. Only a request that arrives on that node's connection can present 
 Threads: any. Only the node's thread changes the policy, and it replaces each part in one step.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager

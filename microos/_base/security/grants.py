@@ -7,8 +7,6 @@ A value extends to the next ` and CLAIM=`, so it may contain spaces and equals s
 do.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -32,8 +32,6 @@ Source: RFC 5869 (HKDF), NIST SP 800-38D (GCM), RFC 6479 (replay window).
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib
@@ -96,7 +94,7 @@ def _parse_key(text: str, position: int) -> bytes:
         # which is not a valid key size.
         is_hex = len(text) == 2 * limits.KEY_SIZE
         key = bytes.fromhex(text) if is_hex else base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         key = b""
     if len(key) != limits.KEY_SIZE:
         raise ValueError(
@@ -226,7 +224,7 @@ class Keyring:
         try:
             cipher = self._new_cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
             data: bytes = cipher.decrypt(nonce, ciphertext[13:], encode(context))
-        except (self._invalid_tag_error, ValueError):
+        except self._invalid_tag_error, ValueError:
             raise DecryptionError(f"the value failed authentication with key {key}") from None
         return data
 

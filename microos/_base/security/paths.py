@@ -6,8 +6,6 @@ What we reject is a place that anyone could have taken, such as a name in /tmp. 
 same rule to symlinks (`fs.protected_symlinks`).
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

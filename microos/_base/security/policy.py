@@ -25,8 +25,6 @@ A request is evaluated in this order:
 Threads: any. A compiled policy only changes its caches, in which a lost entry does no harm.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Literal

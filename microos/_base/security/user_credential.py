@@ -19,8 +19,6 @@ pass it on to a node. The keys are never used for anything else.
 Source: mutual authentication with nonces as in ISO/IEC 9798-4, and channel binding (RFC 5056).
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import stat

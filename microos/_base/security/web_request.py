@@ -9,8 +9,6 @@ Each proxy appends its peer's address to `X-Forwarded-For`, and everything to th
 be forged. The client is therefore the rightmost address that isn't in `http.trusted_proxies`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

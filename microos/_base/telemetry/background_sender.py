@@ -9,8 +9,6 @@ Invariants:
 - At exit, all senders share a single `FLUSH_TIMEOUT` deadline for draining their queues.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

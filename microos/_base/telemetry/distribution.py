@@ -11,8 +11,6 @@ Source: OpenTelemetry's exponential histogram.
 Threads: any, provided that the owner of a `Distribution` holds a lock to change it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import accumulate

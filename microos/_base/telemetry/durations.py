@@ -18,8 +18,6 @@ types. Either side may be wrong, so it only counts against an instance whose pee
 Threads: any. Durations are appended to a list without a lock, and merged under `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The service and node names that this process attaches to its logs and exported metrics."""
 
-from __future__ import annotations
-
 identity: dict[str, str] = {}
 """The Elastic Common Schema fields `service.name`, `service.version` and `service.node.name`.
 

@@ -13,8 +13,6 @@ suppress the record.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 from collections import ChainMap, UserDict, UserList, deque

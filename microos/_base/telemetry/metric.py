@@ -9,8 +9,6 @@ metric. Metrics and series are thread-safe, and their API is modeled on promethe
 Threads: any. `_lock` guards all values.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -1,7 +1,5 @@
 """Metric registries, and the snapshots that they produce when metrics are collected."""
 
-from __future__ import annotations
-
 import re
 import sys
 from _thread import allocate_lock

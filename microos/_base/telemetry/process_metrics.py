@@ -6,8 +6,6 @@ that the platform doesn't provide are omitted.
 Source: https://prometheus.io/docs/instrumenting/writing_clientlibs/#process-metrics
 """
 
-from __future__ import annotations
-
 import gc
 import resource
 import time

@@ -9,8 +9,6 @@ microos never imports the SDK, so an application that doesn't use it pays for a 
 Threads: any.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator, Mapping

@@ -23,8 +23,6 @@ Threads: any. A span belongs to one operation, and finished ones are appended to
 lock.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter, deque

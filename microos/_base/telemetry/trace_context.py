@@ -15,8 +15,6 @@ Source: W3C Trace Context Level 2, W3C Baggage, openzipkin/b3-propagation.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 

@@ -7,8 +7,6 @@ and the spans share the resulting string. No frame outlives the call, and locals
 Threads: any.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from functools import lru_cache

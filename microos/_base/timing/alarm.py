@@ -9,8 +9,6 @@ otherwise wake an idle process.
 Threads: one at a time, whichever runs the alarm's clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import NoReturn

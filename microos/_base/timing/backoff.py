@@ -9,8 +9,6 @@ Source: Brooker, "Exponential Backoff And Jitter" (AWS Architecture Blog, 2015).
 Threads: any.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from microos._base.types import RandomSource

@@ -5,8 +5,6 @@ so they can't be compared across nodes. `SystemClock` is the real clock; the sim
 (`microos.testing._sim.clock`) can be made to drift, pause and jump.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterator

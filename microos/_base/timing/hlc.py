@@ -10,8 +10,6 @@ events on the same node.
 Source: Kulkarni et al., "Logical Physical Clocks" (OPODIS 2014).
 """
 
-from __future__ import annotations
-
 COUNTER_BITS = 16
 
 

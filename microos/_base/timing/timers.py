@@ -4,8 +4,6 @@ Deletion is lazy: cancelling or rescheduling a timer leaves a stale heap entry, 
 by its sequence number and skipped. The heap is rebuilt when more than half of it is stale.
 """
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 from math import inf
 from typing import Generic, TypeVar

@@ -3,8 +3,6 @@
 Threads: any.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -293,7 +291,7 @@ class Codec(Generic[T]):
             if self._may_change:
                 try:
                     decoded = self.decode(data, format)
-                except (InvalidValueError, MicroosError):
+                except InvalidValueError, MicroosError:
                     return data  # Let the callee report the validation error.
                 # Only the exception for a corrupted value matters here. If a validator merely
                 # normalizes the value, the callee's will do the same.
@@ -521,7 +519,7 @@ class Codec(Generic[T]):
                 value = self._validate(resolve_tags(plain), format, strict)
             else:
                 value = self._validate(plain, format, strict)
-        except (InvalidValueError, MicroosError):
+        except InvalidValueError, MicroosError:
             raise
         except Exception as error:
             # Don't chain the original error, whose message may quote the value.
@@ -600,7 +598,7 @@ class Codec(Generic[T]):
             try:
                 value = self.decode(_PACK[format](plain), format)
                 return self._write(value, format, allows_substitutes=True)
-            except (InvalidValueError, MicroosError):
+            except InvalidValueError, MicroosError:
                 return None
 
         # If the data lacks a field whose default is random, no two readings agree, keys or no keys.

@@ -11,8 +11,6 @@ Invariant: the outcome is that of `writer.py`, byte for byte. Any unusual column
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import date, datetime, timedelta
 from decimal import Decimal

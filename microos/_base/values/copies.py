@@ -11,8 +11,6 @@ whatever holds a lock or a connection.
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable
 from copy import copy

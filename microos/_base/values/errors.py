@@ -1,7 +1,5 @@
 """Validation errors that are safe to log, because they never quote the offending value."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -6,8 +6,6 @@ the type of a dict's keys, and puts module paths into the names of definitions.
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from inspect import cleandoc
 from typing import Any, get_origin

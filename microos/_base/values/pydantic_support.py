@@ -1,7 +1,5 @@
 """The codec's pydantic integration, which is only imported for types that involve pydantic."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Iterator
@@ -281,7 +279,7 @@ def _serialize(serialize: Callable[..., Any], write: Callable[[Any], Any]) -> An
     for mode in ("python", "json"):
         try:
             return write(serialize(mode=mode, by_alias=False, round_trip=True, warnings=False))
-        except (InvalidValueError, pydantic_core.PydanticSerializationError):
+        except InvalidValueError, pydantic_core.PydanticSerializationError:
             continue  # Discard the error, because its message includes the input value.
     raise InvalidValueError(
         "pydantic cannot serialize the value; define a custom serializer for this type"

@@ -19,8 +19,6 @@ pydantic adds further formats, such as `uri`. `minLength` and `maxLength` count 
 Threads: any.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping

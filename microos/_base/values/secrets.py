@@ -13,8 +13,6 @@ This keeps secrets off screens. It doesn't protect them from anyone who can read
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final

@@ -6,8 +6,6 @@ the validator. A shape can be built for any type hint. Recursive types produce c
 Threads: any.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import sys
@@ -207,7 +205,7 @@ def hints_of(function: Any) -> dict[str, Any]:
     if not names or not names <= module.keys():
         return hints
     try:
-        from typing_extensions import TypeAliasType  # Installed along with pydantic.
+        from typing import TypeAliasType  # Installed along with pydantic.
     except ImportError:
         return hints
     aliases = {name: TypeAliasType(name, module[name]) for name in names}
@@ -504,7 +502,7 @@ def _hints_of_fields(cls: Any) -> dict[str, Any]:
     try:
         # `localns` lets a class that was defined in a function refer to itself.
         return get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return {}  # The validator reports unresolvable hints in declared types.
 
 

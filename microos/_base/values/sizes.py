@@ -12,8 +12,6 @@ Most values never get here, because `small.py` shows that they are nowhere near 
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections import UserList, deque
 from collections.abc import Collection, Mapping, ValuesView
 from functools import lru_cache

@@ -19,8 +19,6 @@ Invariant: no part of a value is trusted to have its declared type. Whatever is 
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from keyword import iskeyword
 from typing import Any

@@ -11,8 +11,6 @@ ordinary MessagePack or JSON. The design is modeled on MongoDB's Extended JSON.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Callable

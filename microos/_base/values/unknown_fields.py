@@ -15,8 +15,6 @@ order as paid. A new record continues an old one of its class by the first of th
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from datetime import date

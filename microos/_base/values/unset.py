@@ -9,8 +9,6 @@ Later passes, which are rare, add back any field whose local default differs fro
 This code runs for every model, so it avoids calls and visits only the data that leads to a tag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 

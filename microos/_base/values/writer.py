@@ -3,8 +3,6 @@
 Threads: any.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -672,7 +670,7 @@ def is_equal(before: Any, after: Any) -> bool:
     try:
         # NaN is the only value that isn't equal to itself.
         return bool(before == after or (before != before and after != after))
-    except (ArithmeticError, ValueError):  # Signaling NaNs and NumPy arrays cannot be compared.
+    except ArithmeticError, ValueError:  # Signaling NaNs and NumPy arrays cannot be compared.
         return True
 
 

@@ -8,8 +8,6 @@ It is a node without services, and imports none of the application's code. Which
 the directory without a member starts it (`companion.py`), and passes on its own settings.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress

@@ -8,8 +8,6 @@ missing, only one starts it. It inherits no other open file but the server's out
 all a listening socket. `_hosting/workers/lifetime.py` decides when it stops.
 """
 
-from __future__ import annotations
-
 import atexit
 import fcntl
 import gc

@@ -9,8 +9,6 @@ or another after a crash. It therefore forks a *template* first, which does noth
 runners.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import os

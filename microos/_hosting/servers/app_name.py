@@ -4,8 +4,6 @@ Traces, logs and the service map would otherwise call every such application `cl
 tell two of them apart. The name only labels a process, so a poor guess does no harm.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds out how a server has created its application, so that a task's child can do the same."""
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """What the rest of microos knows about the server that runs a process, whichever it is."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

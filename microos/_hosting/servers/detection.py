@@ -1,7 +1,5 @@
 """Finds out which server, if any, runs this process."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -24,8 +24,6 @@ gunicorn has hooks, but only its configuration file can set them, unless we firs
 on the stack. Beyond that, we send the signals that it documents for operators.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Calls our code when a worker starts or stops, with whatever means its server offers."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Iterator

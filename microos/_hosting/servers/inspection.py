@@ -7,8 +7,6 @@ task, which have the same names under gunicorn and uvicorn.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -13,8 +13,6 @@ in a parent directory. Any other symlink could be anywhere, and we don't search 
 that has missed it finds the same code as before, and reports that (`deployment_checks.py`).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -9,8 +9,6 @@ that, a container would end with it, and kill them. So once the old node has clo
 request to stop waits until the next execution has opened its own.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Ends this worker or its whole server, with the signals that servers document for operators."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal

@@ -20,8 +20,6 @@ microos also runs uvicorn itself, for the HTTP API (`http/_server.py`) and for `
 imports it, whether or not uvicorn is installed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -11,8 +11,6 @@ instead, and `sys.executable` is its own binary (`_base/process/interpreter.py` 
    worker to wait for the companions (`_hosting/workers/lifetime.py`).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -8,8 +8,6 @@ Each process that keeps its values there holds a shared lock on it. The last one
 the server is about to start another. After a kill, the next server removes it as an orphan.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -8,8 +8,6 @@ each has exited or said that it `outlives` the server.
 The agent stays until the runner's last task has ended, but expects to be killed before that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf

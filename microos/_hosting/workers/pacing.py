@@ -7,8 +7,6 @@ A suspicion isn't such news. Processes that lack CPU time suspect each other all
 one that has really ended loses its links, and is soon declared dead.
 """
 
-from __future__ import annotations
-
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel

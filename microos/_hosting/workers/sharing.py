@@ -10,8 +10,6 @@ The simulator runs this module too, so files, locks and processes stay behind th
 `_kernel/workers/registry.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from math import inf

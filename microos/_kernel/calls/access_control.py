@@ -3,8 +3,6 @@
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 
 from microos._base.security.access import (

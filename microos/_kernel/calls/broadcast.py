@@ -9,8 +9,6 @@ Clients don't, because they may lack the `auth` extra that it takes to verify a 
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Any, Generic, TypeVar

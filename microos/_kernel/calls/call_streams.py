@@ -3,8 +3,6 @@
 Threads: one at a time, like the `CallDriver` that owns it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -3,8 +3,6 @@
 Threads: one at a time, in the event loop of the semaphore's waiters.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

@@ -11,8 +11,6 @@ anyway.
 Threads: one at a time, whichever runs the path's scheduler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from functools import partial

@@ -21,8 +21,6 @@ The simulator's `cores` layer runs this class on its event heap
 Threads: one at a time. The node's thread has one driver, and so does each data path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import count

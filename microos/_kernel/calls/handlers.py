@@ -3,8 +3,6 @@
 Threads: one at a time, like the `CallDriver` that owns the supervisor.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

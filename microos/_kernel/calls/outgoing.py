@@ -3,8 +3,6 @@
 Threads: any. These objects move along with their call, which only one thread works on at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Threads: one at a time, like the `CallDriver` that owns the peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Any

@@ -32,8 +32,6 @@ Threads: any. The node's thread and the application's event loop share one limit
 `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from functools import partial

@@ -12,8 +12,6 @@ has failed, or gossip has declared the peer dead.
 Threads: one at a time, like the `CallDriver` that owns the channel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 

@@ -20,8 +20,6 @@ Invariants:
 Threads: one at a time, like the `CallDriver` that owns the connection.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -9,8 +9,6 @@ connection. Only pull requests and their responses cross threads.
 Threads: one at a time, in the data path's loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -23,8 +23,6 @@ when it has to wait, which is about once per batch.
 Threads: one at a time, in the event loop of the stream's end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf

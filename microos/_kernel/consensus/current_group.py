@@ -4,8 +4,6 @@
 `formation/readiness.py` explains why they can't be served yet.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import trio

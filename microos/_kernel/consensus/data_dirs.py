@@ -11,8 +11,6 @@ an empty cluster in each new container, or after each release by symlink.
 Threads: any. The arguments and the results are immutable.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from microos._kernel.membership.ring_membership import NO_ADVERT, advert_of

@@ -11,8 +11,6 @@ its replica is never reported as stale.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from microos._base.timing.clock import Clock

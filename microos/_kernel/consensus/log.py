@@ -7,8 +7,6 @@ cluster. After that, the object is a `MemberGroup` if the node stores a log repl
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager
 from math import inf

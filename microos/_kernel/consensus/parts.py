@@ -1,7 +1,5 @@
 """The kernel parts that the Raft group depends on in every role."""
 
-from __future__ import annotations
-
 import msgspec
 
 from microos._kernel.consensus.state_machines import StateMachineRegistry

@@ -14,8 +14,6 @@ expires, and an unannounced departure is detected in the same way as a crash. Th
 interrupts application code or decides whether data is safe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 

@@ -1,7 +1,5 @@
 """Re-encrypts stored values on the leader, so that an old secret can be retired."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from microos._base.security.keyring import Keyring

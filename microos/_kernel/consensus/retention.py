@@ -119,7 +119,7 @@ class RetentionClock(msgspec.Struct, array_like=True):
     """When the clock has stopped and for how long, oldest first. `downtime` is the total."""
 
     @classmethod
-    def start(cls, time: float, stamp: CommandStamp) -> "RetentionClock":
+    def start(cls, time: float, stamp: CommandStamp) -> RetentionClock:
         # `record` ignores the first reading if an election has delayed it. The next one mustn't be
         # compared with a `wall_offset` of 0, or the whole Unix time would count as downtime and
         # expire every record. So we start in no epoch, as if the data had just been restored.

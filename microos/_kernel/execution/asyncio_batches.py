@@ -4,8 +4,6 @@ Threads: any. Unless a method says otherwise, it runs in the application's loop,
 thread once that loop is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import Context

@@ -3,8 +3,6 @@
 Threads: application only, in its event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
@@ -69,7 +67,7 @@ class AsyncioWaiter(Waiter[T]):
             future = self._future = self._loop.create_future()
             try:
                 await future
-            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
+            except asyncio.CancelledError, KeyboardInterrupt, SystemExit:
                 cancel()
                 raise
         if isinstance(self.result, MicroosError):

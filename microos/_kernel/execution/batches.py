@@ -11,8 +11,6 @@ covers the simulator, and `asyncio_batches.py` implements it for an asyncio appl
 Threads: node only, apart from the jobs themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 

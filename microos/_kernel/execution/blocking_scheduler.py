@@ -3,8 +3,6 @@
 Threads: one at a time, whichever has claimed the path (`thread_paths.py`).
 """
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 from collections.abc import Callable

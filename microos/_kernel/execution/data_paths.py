@@ -13,8 +13,6 @@ The drivers belong to a higher layer (`_kernel/calls/data_path.py`), which passe
 Threads: any. Paths are added and removed in one atomic step, and readers iterate over a copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Generic, Protocol, TypeVar
 

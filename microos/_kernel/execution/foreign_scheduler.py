@@ -3,8 +3,6 @@
 Threads: one at a time, whichever runs the scheduler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
 from functools import partial

@@ -19,8 +19,6 @@ These decorators have no effect in a trio application, which runs in the same th
 Threads: any. The state is in context variables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from inspect import iscoroutinefunction

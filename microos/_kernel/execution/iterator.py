@@ -9,8 +9,6 @@ Threads: one at a time, in the event loop that owns the iterator. That is the no
 stream on a data path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Generic, Self, TypeVar

@@ -8,8 +8,6 @@ through a `Scheduler`. This module implements it for trio, which also covers the
 Threads: one at a time, whichever runs the scheduler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, suppress
 from functools import partial

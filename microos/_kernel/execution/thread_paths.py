@@ -12,8 +12,6 @@ Threads: any. A path is only run by the thread that has claimed it, which takes 
 pool is replaced under `shared_state.lock`, and read without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 from weakref import ref

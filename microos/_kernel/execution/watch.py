@@ -6,8 +6,6 @@ so no queue is needed.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, TypeVar

@@ -4,8 +4,6 @@ An acceptor persists its promise before it responds. The protocol's safety depen
 and on overlapping sets of acceptors (`raft/seed_census.py`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ none of this, because it continues the log (`raft/restore.py`). See `docs/intern
 for the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING

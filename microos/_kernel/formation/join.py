@@ -10,8 +10,6 @@ is a cluster, which holds the bootstrap up. A client is not: it stores nothing, 
 seeds into a new cluster.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -10,8 +10,6 @@ instances. Catching up provides those, and so does a member's last known copy.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

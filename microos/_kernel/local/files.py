@@ -13,8 +13,6 @@ ID. The old ID is later replaced in the Raft configuration. A sole voter has nob
 stops instead, until an operator accepts the loss (`formation/recovery.py`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -136,7 +134,7 @@ class NodeFiles:
         """Return the member list saved by the previous run, or None if it's missing or corrupt."""
         try:
             return await read_member_file(self._disk)
-        except (CorruptionError, RemoteProtocolError):
+        except CorruptionError, RemoteProtocolError:
             self._runtime.counters["members.file_unreadable"] += 1
             return None
 

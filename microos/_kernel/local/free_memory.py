@@ -5,8 +5,6 @@ this task, a process would stay as large as it was at its busiest moment, and sl
 new peak.
 """
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 from microos._base.process.platform import release_free_memory

@@ -1,7 +1,5 @@
 """The identity, files and sockets that a node acquires before any of its tasks start."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 

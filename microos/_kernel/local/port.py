@@ -12,8 +12,6 @@ port of the range that is free for both TCP and UDP. If there is none, a worker 
 server waits for its predecessor to exit.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress

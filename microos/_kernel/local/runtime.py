@@ -5,8 +5,6 @@ receive only what they need: a core gets `now` and a `RandomSource`, and the wri
 `Disk`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

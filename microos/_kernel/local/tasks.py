@@ -1,7 +1,5 @@
 """A node's background tasks. They share one nursery, so an exception in any stops the node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

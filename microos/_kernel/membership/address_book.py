@@ -6,8 +6,6 @@ Both therefore receive this table, which only gossip writes.
 Threads: any. Only the node's thread changes the book, by replacing its table in one step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from microos._base.types import Address, NodeId

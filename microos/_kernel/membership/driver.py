@@ -16,8 +16,6 @@ The simulator's `cores` layer runs this class on its event heap
 (`tests/support/simulator/gossip_driver.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
@@ -360,7 +358,7 @@ class GossipDriver:
         """Write the member file. This is best effort, because the node can run without it."""
         try:
             await write_small(self.runtime.disk, "members", encode(remembered))
-        except (StorageError, OSError):
+        except StorageError, OSError:
             self.runtime.counters["members.not_written"] += 1
 
 

@@ -7,8 +7,6 @@ Detailed health check results are not gossiped; they remain on the node that ran
 (`monitor/_monitor.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Literal
 

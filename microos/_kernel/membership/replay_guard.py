@@ -17,8 +17,6 @@ Replaying a recorded response has no effect, because it matches only a challenge
 earlier process. A node responds to every challenge, since the response reveals no secrets.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 

@@ -8,8 +8,6 @@ A departing node first announces that it is giving up its slots. It keeps servin
 other nodes have replicated and taken over all of those slots.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Annotated, Literal

@@ -8,8 +8,6 @@ a slow name doesn't delay the others. Names are resolved again periodically in c
 moved, and keep their last addresses while lookups fail.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping, Sequence
 from math import inf

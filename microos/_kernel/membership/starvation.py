@@ -15,8 +15,6 @@ and lease (`seconds_suspended`).
 Source: jHiccup and Hadoop's `JvmPauseMonitor` also measure pauses by oversleeping.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import NamedTuple

@@ -24,8 +24,6 @@ the certificates use the dates that RFC 5280 defines for "no expiration".
 This is the only module that imports x509.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Sequence
 from datetime import UTC, datetime  # det: fixed dates only, no clock is read

@@ -18,8 +18,6 @@ that link. Failure detection therefore applies to data connections too.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial

@@ -14,8 +14,6 @@ whether the connection has been dropped instead, and if so, moves the link to a 
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -170,7 +168,7 @@ class PeerLink:
                 try:
                     with trio.CancelScope() as self._reading:
                         await self._read_stream(stream, on_frame, on_batch)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     is_broken = True
                 except RemoteProtocolError:
                     on_malformed()

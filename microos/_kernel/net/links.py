@@ -18,8 +18,6 @@ address with the most pending handshakes has its oldest handshake dropped, so a 
 can't lock out other hosts.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -418,7 +416,7 @@ class LinkManager:
         """Serve an inbound connection, isolating its errors from all other connections."""
         try:
             await self._serve_accepted(connection)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # The peer disconnected during the handshake.
         except Exception as error:
             self._report_error(error)
@@ -663,7 +661,7 @@ class LinkManager:
             # or write that the peer has rejected its certificate.
             self.reports.foreign_connection(address, "unauthenticated")
             return DialResult("rejected:unauthenticated")
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return DialResult("reset")
         except WrongClusterError:
             self.reports.foreign_connection(address, "wrong_cluster")
@@ -717,7 +715,7 @@ class LinkManager:
     async def _close_outbound(self, connection: HandshakeConnection, reply: bytes) -> None:
         try:
             await self._send_and_close(connection, reply, CLOSE_WAIT)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass
         finally:
             self._drop(connection)

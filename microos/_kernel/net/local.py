@@ -14,8 +14,6 @@ owner, so the CLI can trust any sockets that it finds there. On Linux, `system.p
 checks the peer's credentials.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -5,8 +5,6 @@
 the same contract tests (`tests/unit/kernel/net/test_network_contract.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

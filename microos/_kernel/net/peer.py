@@ -18,8 +18,6 @@ because responses to the calls on it may have been lost with the first connectio
 a restarted peer, which has a new boot ID, replaces all existing connections.
 """
 
-from __future__ import annotations
-
 from microos._base.timing.backoff import Backoff
 from microos._base.types import Address, NodeId, RandomSource
 from microos._kernel.net.link import PeerLink

@@ -116,9 +116,9 @@ class _TcpTest:
         # `RemoteProtocolError`, and both connection errors are `OSError`s.
         except ConnectionRefusedError:
             return TcpResult("refused")
-        except (TlsError, DecryptionError):
+        except TlsError, DecryptionError:
             return TcpResult("secret")
-        except (ConnectionResetError, trio.BrokenResourceError, trio.ClosedResourceError):
+        except ConnectionResetError, trio.BrokenResourceError, trio.ClosedResourceError:
             return TcpResult("reset")
         except OSError:
             return TcpResult("unroutable")

@@ -8,8 +8,6 @@ into a reused buffer, and copying what arrived, allocates exactly what is needed
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from microos._base import limits

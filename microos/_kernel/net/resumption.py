@@ -29,8 +29,6 @@ even if it knows the connection's ID.
 Source: the data-level acknowledgments and reinjection of Multipath TCP (RFC 8684, section 3.3).
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress

@@ -11,8 +11,6 @@ RPC can't recover from a lost frame, so it applies backpressure before the limit
 sender queues one window of frames and then waits for `on_drained`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -13,8 +13,6 @@ it looks for others, so of two that race, at least one sees the other. Names are
 anyone may remove an alias whose process has died.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import selectors

@@ -13,8 +13,6 @@ received from a peer can never block the event loop on DNS.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import resource
@@ -434,7 +432,7 @@ def _is_usable(address: Address, family: int) -> bool:
         return False
     try:
         socket.inet_pton(family, host)
-    except (OSError, ValueError):  # ValueError: the string contains NUL or a lone surrogate.
+    except OSError, ValueError:  # ValueError: the string contains NUL or a lone surrogate.
         return False
     return True
 

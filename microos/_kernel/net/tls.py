@@ -15,8 +15,6 @@ This module is imported only if the cluster has a secret.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from typing import NamedTuple
@@ -229,7 +227,7 @@ class OpenSslSession:
         """Queue a close_notify alert, if possible."""
         try:
             self._ssl.unwrap()
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             pass  # The session is broken, or OpenSSL is waiting for the peer's close_notify.
 
 

@@ -10,8 +10,6 @@ is safe because a TLS 1.3 read never requires a write. The stream is unusable af
 Threads: one at a time. The node's thread sets a stream up, and may then hand it to a data path.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 import trio
@@ -56,7 +54,7 @@ async def start_tls(
     except DecryptionError:
         try:
             await _flush(stream, session)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # The peer disconnected; raise the more informative `DecryptionError`.
         raise
     await _flush(stream, session)
@@ -219,7 +217,7 @@ class TlsStream:
                 try:
                     await self._send_rest()
                     await _flush(self._stream, self._session)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     pass
         self._session = _ClosedSession()
         await self._stream.aclose()

@@ -3,8 +3,6 @@
 Threads: one at a time, like the data connection that owns the transport.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

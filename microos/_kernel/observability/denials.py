@@ -1,7 +1,5 @@
 """Records the requests that a node has denied, for its log and for `microos policy denials`."""
 
-from __future__ import annotations
-
 from microos._base import limits
 from microos._base.security.access import AccessDenied
 from microos._kernel.local.runtime import Runtime

@@ -9,8 +9,6 @@ An unreachable engine never keeps a node from starting. Web servers replace thei
 time, so the outage of a page cache would otherwise take down the whole site, and its tasks too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

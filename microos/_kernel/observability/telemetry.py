@@ -1,7 +1,5 @@
 """Collects diagnostic events, metrics, spans and queue statistics from all parts of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from traceback import format_exception
 from typing import Any, TypeVar

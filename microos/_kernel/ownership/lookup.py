@@ -1,7 +1,5 @@
 """The features' interface to the ring: slot ownership lookups and replica status reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -11,8 +11,6 @@
 This module connects both of them to the Raft log, the clock and the leader election.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

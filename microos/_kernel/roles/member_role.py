@@ -14,8 +14,6 @@ A member whose log belongs to a replaced timeline (`raft/lineage.py`) takes the 
 Raft would never overwrite entries that the member considers committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf

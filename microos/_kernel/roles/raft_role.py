@@ -4,8 +4,6 @@ A client only ever streams the replicated state, through a `ClientGroup`. A node
 log changes roles over time, which `member_role.py` adds to this class.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec

@@ -15,8 +15,6 @@ saved. So a feature saves its data as soon as its own handover has ended, and da
 doesn't sit out a stall (`is_time_to_save`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

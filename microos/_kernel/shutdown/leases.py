@@ -14,8 +14,6 @@ A task that must finish, as Celery's do, fails if it is interrupted. A web serve
 doesn't hurry it, and a dedicated worker's grace period lasts until it has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from math import inf

@@ -13,8 +13,6 @@
 `abort` stops waiting for application code and for the data handover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from math import inf
 

@@ -13,8 +13,6 @@ departing. For the same reason, a learner waits until the leader has been notifi
 because the learner could otherwise be promoted just as it exits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from microos._base.telemetry.log_record import log_event

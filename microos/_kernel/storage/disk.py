@@ -14,8 +14,6 @@ a second fsync would succeed without writing them. Source: Rebello et al., "Can 
 from fsync Failures?" (USENIX ATC 2020).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -19,8 +19,6 @@ Source: Chu, "MDB: A Memory-Mapped Database and Backend for OpenLDAP" (LDAPCon 2
 caveats in `lmdb.h`.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import mmap

@@ -24,8 +24,6 @@ To inject faults:
 If no `before` hook is set, operations complete without yielding to the event loop.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import pairwise

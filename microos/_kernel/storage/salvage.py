@@ -6,8 +6,6 @@ Entries beyond a gap are never used, because their effects depend on the missing
 not vote with a salvaged log, so the result can only start a new epoch (`formation/recovery.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 

@@ -40,8 +40,6 @@ write a temporary file, sync it, rename it, sync the directory, record the snaps
 WAL, and finally delete older snapshots.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain

@@ -11,8 +11,6 @@ A cancelled task resumes immediately, but the job that it submitted still runs t
 caller must not modify the buffers until that job has finished.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

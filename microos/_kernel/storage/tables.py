@@ -9,8 +9,6 @@ The calls are synchronous, because they take microseconds. Every failure is an `
 `lmdb_tables.py` implements the interface, and `testing/_sim/tables.py` simulates it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Rejects the data directories that this release can't open, before anything is written to them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 
@@ -16,7 +14,7 @@ def reject_unsupported_directory(directory: Path) -> None:
     """
     try:
         parse_identity(unpack_small(IDENTITY, (directory / IDENTITY).read_bytes()))
-    except (OSError, CorruptionError):
+    except OSError, CorruptionError:
         # A missing or damaged identity is normally left to the node, and to `microos-node recover`,
         # which assumes our own format. But up to 0.5, a directory could hold its cluster's keys
         # instead of needing a `secret`, and we would then serve its data without encryption.

@@ -24,8 +24,6 @@ Source: Ongaro's dissertation, §3.8 (state that must be persisted before respon
 segments and batches is based on etcd's WAL and LevelDB's log.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

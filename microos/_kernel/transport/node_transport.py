@@ -7,8 +7,6 @@
 The transport also decides which peers are allowed to connect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -118,7 +118,7 @@ class ProcessRecord(msgspec.Struct, frozen=True):
         is_busy_for_another = self.finishes_tasks and self.is_supervised and self.server != server
         return server not in self.outlives and not is_busy_for_another
 
-    def conflict(self, other: "ProcessRecord") -> str:
+    def conflict(self, other: ProcessRecord) -> str:
         """Return why `other` can't be a worker of the same application, or an empty string.
 
         The two workers' secrets and services must overlap but needn't be identical, because old and

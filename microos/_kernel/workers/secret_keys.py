@@ -4,8 +4,6 @@ That key signs cached values and sessions, so each would ignore what the other h
 cause is a key that the settings generate while they are imported, which every process does anew.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from hashlib import sha256

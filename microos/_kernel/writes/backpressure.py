@@ -31,8 +31,6 @@ ends; Brakmo and Peterson, "TCP Vegas" (1995), for letting the delay stop the wi
 Threads: any. A window is only used with `shared_state.lock` held.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field

@@ -17,8 +17,6 @@ because a log entry for each of their requests would halve the throughput of a t
 Threads: any. Each event loop has queues of its own, so nothing takes a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextvars import Context
 from functools import partial

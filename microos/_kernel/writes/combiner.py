@@ -22,8 +22,6 @@ Tradeoff" (SPAA 2010).
 Threads: one at a time, in the event loop or thread that makes the update.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager

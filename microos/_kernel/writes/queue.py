@@ -24,8 +24,6 @@ A refused write must let go of its copy: the error's traceback leads to the fram
 Threads: any. `shared_state.lock` guards the lanes, the window and the shedders.
 """
 
-from __future__ import annotations
-
 import os
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator

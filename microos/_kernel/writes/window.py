@@ -14,8 +14,6 @@ Source: Wei, Jin, Low, Hegde, "FAST TCP" (IEEE/ACM Transactions on Networking, 2
 Threads: any. Its `WriteQueue` holds `shared_state.lock` to change it.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from microos._base import limits

@@ -10,8 +10,6 @@
 When the block exits, the graceful shutdown runs (`_kernel/shutdown/sequence.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import (
     AsyncIterator,
     Callable,

@@ -7,8 +7,6 @@ and this module extends that protection to microos. Trio's decorator can't do so
 doesn't inherit the protection of the task that started it.
 """
 
-from __future__ import annotations
-
 import inspect
 import signal
 import threading

@@ -3,8 +3,6 @@
 `_kernel/formation/recovery.py` describes the procedure.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@
 Everything except the scheme and the first host is optional.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 

@@ -14,8 +14,6 @@ TTLs, and assigns versions, so a backend can be implemented in about a hundred l
 | any other | the entry point with that name in the `microos.db` group |
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from importlib import import_module

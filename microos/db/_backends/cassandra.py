@@ -18,8 +18,6 @@ remember these rows, and read them before we search their table, or else at the 
 Unsorted searches return rows in token order, that is, ordered by the hash of the row ID.
 """
 
-from __future__ import annotations
-
 import heapq
 import operator
 import re

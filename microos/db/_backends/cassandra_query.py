@@ -4,8 +4,6 @@ CQL has no `OR` and no test for null, and its indexes can't evaluate `IN`. So a 
 several `WHERE` clauses that select disjoint rows, and the client evaluates the rest.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The Elasticsearch backend, which is `search_engine.py` on elasticsearch-py 7.17, 8 or 9."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Mapping

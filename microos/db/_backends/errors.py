@@ -1,7 +1,5 @@
 """Turns a driver's exceptions into ours, by the rule in `_base/failures/engine_errors.py`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

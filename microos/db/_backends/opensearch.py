@@ -1,7 +1,5 @@
 """The OpenSearch backend, which is `search_engine.py` on opensearch-py."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from microos._base.python.extras import missing_extra

@@ -20,8 +20,6 @@ This module uses only the calls that opensearch-py and elasticsearch-py 7.17, 8 
 common. Concurrent reads share a multi-get request, and concurrent writes share a bulk request.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -5,8 +5,6 @@ ID. The `_data` column holds the whole record as JSON, so any SQL client can que
 `SELECT _data->>'$.customer' FROM orders`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -462,7 +460,7 @@ class SQLBackend(VerifiedConnections):
                         raise _VersionMismatchError  # This rolls the transaction back.
                 for (table, fields), rows in inserts.items():
                     self._insert(connection, table, fields, rows)
-        except (_VersionMismatchError, self.driver.IntegrityError):
+        except _VersionMismatchError, self.driver.IntegrityError:
             # An `IntegrityError` means that a row which must not exist does.
             return False
         return True

@@ -17,8 +17,6 @@ another server behind their connection, and follow the rules for synchronous sta
 `_base/failures/postgresql_commits.py`.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import threading
@@ -385,7 +383,7 @@ class SQLConnections:
                 if connection.info["wait_monitor"].was_cancelled:
                     raise ConnectionError(commits.UNCONFIRMED)
                 self._confirmation.record(started_at, last_doubt)
-        except (self.driver.Error, OSError):
+        except self.driver.Error, OSError:
             connection.invalidate()
             raise
 
@@ -537,7 +535,7 @@ def _parse_url(original: str | sa.URL) -> sa.URL:
         )
     try:
         url = sa.make_url(original).set(drivername=f"{kind}+{DRIVERS[kind]}")
-    except (ValueError, sa.exc.ArgumentError):  # The message may contain part of the password.
+    except ValueError, sa.exc.ArgumentError:  # The message may contain part of the password.
         raise _invalid_url(kind, "bad format") from None
     if kind == "sqlite":
         return _check_sqlite_url(url)

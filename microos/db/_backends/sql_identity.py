@@ -6,8 +6,6 @@ the next health check would let requests read and write there for seconds. So ea
 checked before its first use, and replaced if a transaction finds another server behind it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The SQLAlchemy statements with which `sql.py` inserts, searches and counts rows."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime

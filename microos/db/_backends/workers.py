@@ -13,8 +13,6 @@ Jobs of the same kind that are waiting together run as one batch, in the manner 
 Nothing is delayed to form a batch, so a lone request is as fast as without batching.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

@@ -5,8 +5,6 @@ see the events and tasks. Having peers isn't enough, because they may be scripts
 asks them whether one of them belongs to an application. They also say whether they are a test's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

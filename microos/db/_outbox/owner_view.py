@@ -17,8 +17,6 @@ So the view can't replace the row. Nor can the row replace the view, without bre
 on PostgreSQL or SQLite that counts the waiting rows.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -30,8 +30,6 @@ has our catalog (`relay.py`), but may know no SQL. An application's own database
 of ours other than the outbox (`owner_view.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol
 

@@ -19,8 +19,6 @@ the events for other topics. Whoever can write to the database can forge a row, 
 validates and authorizes each event again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -147,7 +145,7 @@ async def relay(store: OutboxStore, writer: EventWriter, clock: Clock) -> None:
 
         try:
             await _publish(store, writer, rows)
-        except (RejectedError, RemoteProtocolError, UncertainError):
+        except RejectedError, RemoteProtocolError, UncertainError:
             # A single row may be to blame. Publishing the others again is harmless, because they
             # keep their IDs.
             await _relay_one_by_one(store, writer, rows, rejected)

@@ -9,8 +9,6 @@ Values are encoded after the flush, which gives ORM objects their generated colu
 other tasks run meanwhile, so everything but those objects is copied first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload

@@ -4,8 +4,6 @@ Rows are ordered by an auto-incrementing column, so no clock is involved. The ap
 them (`session.py`), and the relay (`relay.py`) uses connections of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

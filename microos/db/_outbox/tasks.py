@@ -19,8 +19,6 @@ that isn't due and has no room, by moving it among the delayed tasks. It postpon
 can't be enqueued yet, for example for lack of a dependency, until a time at which to try again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from math import inf
@@ -204,7 +202,7 @@ class WaitingTasks:
         for row in await self._outbox.rows_of([task.id for task in tasks], ROWS_MAX):
             try:
                 task = _parse(row)
-            except (RemoteProtocolError, ValueError):
+            except RemoteProtocolError, ValueError:
                 continue  # The relay reports it.
             id, name = task.request.id, task.request.name
             if TaskReference(id, name) in wanted or TaskReference(id) in wanted:

@@ -1,7 +1,5 @@
 """What a record type reads for a field that a stored record lacks (see `db/_serving/search.py`)."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ The node that serves the database type-checks every value, because databases dif
 compare values of different types.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from datetime import UTC, date, datetime
@@ -108,7 +106,7 @@ class IndexedFields:
         """Return what a field's column would hold for a default, or None if it can't hold it."""
         try:
             default = self._normalize(field, msgspec.convert(value, TYPES[self.kinds[field]]))
-        except (msgspec.ValidationError, RejectedError):
+        except msgspec.ValidationError, RejectedError:
             return None
         return default[: limits.DB_STRING_LENGTH] if isinstance(default, str) else default
 

@@ -1,7 +1,5 @@
 """The messages that a table handle exchanges with the node that serves its database."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

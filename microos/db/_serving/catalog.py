@@ -19,8 +19,6 @@ What we know about the tables is cached, and forgotten after any error, because 
 another server once we have reconnected. Learning it again starts with the database's ID.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

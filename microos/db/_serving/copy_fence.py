@@ -14,8 +14,6 @@ to the number that the writer has seen are outdated (`service.py`).
 All functions block.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

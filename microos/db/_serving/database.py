@@ -10,8 +10,6 @@ version. Version numbers therefore aren't reused when a record is deleted and re
 All methods are blocking, and run in worker threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -480,7 +478,7 @@ class Database:
 def _exceeds(data: str, skeleton: str) -> bool:
     try:
         plain = msgspec.json.decode(without_marker(data.encode()))
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False  # No release can read it, so it has no fields to keep.
     return exceeds(plain, _parse_skeleton(skeleton))
 

@@ -10,8 +10,6 @@ A null column can also stand for a stored None or NaN. Only the record's data te
 missing field, so we drop such rows from what the backend returns.
 """
 
-from __future__ import annotations
-
 import operator
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping, Sequence

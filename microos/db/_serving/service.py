@@ -16,8 +16,6 @@ rejected. The exception is a copy (`db/_copy.py`), which takes over its source's
 has taken no write since. The same record decides between the two, so only one of them can happen.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

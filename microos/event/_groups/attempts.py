@@ -12,8 +12,6 @@ owner.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn, Protocol
 

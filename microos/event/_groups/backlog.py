@@ -3,8 +3,6 @@
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -28,7 +28,7 @@ class BrokerState(msgspec.Struct, frozen=True, array_like=True):
         """Return whether a topic that isn't in `topics` has appeared since the group began."""
         return matches_any(self.patterns, topic) and len(self.topics) < BROKER_TOPICS_MAX
 
-    def updated(self, update: UpdateBrokerState) -> "BrokerState":
+    def updated(self, update: UpdateBrokerState) -> BrokerState:
         patterns = self.patterns if update.patterns is None else update.patterns
         # Another consumer may have listed a pattern earlier, when one of its topics didn't exist.
         topics = self.topics | {

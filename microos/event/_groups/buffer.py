@@ -49,8 +49,6 @@ Invariants
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from microos._base import limits

@@ -55,8 +55,6 @@ For a real Kafka topic, `_kafka/progress.py` has a subclass that is given events
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Mapping
 from math import ceil, inf
 

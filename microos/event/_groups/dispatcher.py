@@ -25,8 +25,6 @@ Invariants:
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NoReturn, Protocol

@@ -345,14 +345,14 @@ class GroupFailures:
                 self.letters[position] = topic, "skipped"
 
 
-def _pack(positions: "array[int]") -> bytes:
+def _pack(positions: array[int]) -> bytes:
     if sys.byteorder == "big":
         positions = array("Q", positions)
         positions.byteswap()
     return positions.tobytes()
 
 
-def _unpack(data: bytes) -> "array[int]":
+def _unpack(data: bytes) -> array[int]:
     if len(data) % 8:
         raise RemoteProtocolError("malformed positions of dead letters")
     positions = array("Q", data)

@@ -11,8 +11,6 @@ has recovered, so after a backoff it reports itself as working again, for a tria
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

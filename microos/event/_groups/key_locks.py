@@ -24,8 +24,6 @@ Invariants
 This does no I/O. Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 
 from microos.event._groups.assignment import ConsumerId

@@ -1,7 +1,5 @@
 """Measures how far consumer groups are behind."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple

@@ -43,8 +43,6 @@ Invariants
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -6,8 +6,6 @@ periodically checks both the Raft log and the event store. If a check fails, the
 their groups by sending leave commands directly to the Raft leader, bypassing the local disk.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

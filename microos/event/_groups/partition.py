@@ -6,8 +6,6 @@ all those of `EventPhase`.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from math import inf
 

@@ -10,8 +10,6 @@ A claimed dead letter can't be skipped, but still counts as unresolved. If the p
 between two steps, the operator therefore sees it and retries it again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

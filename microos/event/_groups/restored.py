@@ -43,7 +43,7 @@ class Subscription(msgspec.Struct, frozen=True):
     created_after: int
 
     @classmethod
-    def of(cls, group: ConsumerGroup) -> "Subscription":
+    def of(cls, group: ConsumerGroup) -> Subscription:
         added = [each for each in group.saved if each.is_start]
         return cls(
             releases=(group.patterns, *(each.patterns for each in group.standbys)),

@@ -48,8 +48,6 @@ Invariants
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Mapping
 from heapq import heapify, heappop, heappush

@@ -54,8 +54,6 @@ Invariants
 Threads: node only. The handlers run elsewhere, and `attempts.py` brings their outcomes back.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator
 from enum import Enum, auto

@@ -13,8 +13,6 @@ with the number of partitions. A consumer within its share is never held up by t
 A consumer exceeds these limits by at most one batch, which is no larger than librdkafka's queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 

@@ -3,8 +3,6 @@
 The methods that contact a broker block, so the node calls them in worker threads, through `run`.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress

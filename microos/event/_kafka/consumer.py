@@ -23,8 +23,6 @@ Kafka divides partitions evenly among a group's members, so a consumer stays out
 for as long as the cluster passes over its log consumer.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from math import inf

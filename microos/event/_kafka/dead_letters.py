@@ -17,8 +17,6 @@ Kafka doesn't know what an operator has done since the backup, so those that wer
 come back as well, like everything else that the restore has undone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import closing
 

@@ -6,8 +6,6 @@ Only changes are written to the log, so the consumers of a group rarely repeat e
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress

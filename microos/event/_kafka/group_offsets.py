@@ -19,8 +19,6 @@ and any cluster may take them over.
 The functions that take a `KafkaCluster` block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from time import sleep
 from typing import NamedTuple

@@ -4,8 +4,6 @@ It commits what the node's thread asks for, and decides where to resume the part
 assigns to it. Everything else it leaves to the node's thread, through a `GroupMembership`.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict
@@ -135,7 +133,7 @@ class KafkaPoller:
     def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
         try:
             return trio.from_thread.run(method, *arguments, trio_token=self._token)
-        except (trio.RunFinishedError, trio.Cancelled):
+        except trio.RunFinishedError, trio.Cancelled:
             raise MembershipLostError from None
 
     def _run(self, options: dict[str, Any]) -> None:
@@ -392,7 +390,7 @@ class KafkaPoller:
                 actions = self._exchange(consumer, {}, is_revoked=True)
                 if not actions.has_partitions:
                     break
-        except (KafkaException, MembershipLostError):
+        except KafkaException, MembershipLostError:
             self._call(self._membership.end)  # The partitions are released as soon as we return.
             raise
         self._pause(consumer, set())  # librdkafka would remember it for the next assignment.

@@ -16,8 +16,6 @@ Records go straight from the caller's event loop or thread into the queue. The n
 takes part to create a topic or to ping Kafka during an outage.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -324,7 +322,7 @@ class KafkaProducer:
         while self._producer is producer:
             try:
                 producer.poll(1.0)
-            except (KafkaException, SystemError):  # The error is fatal to this producer.
+            except KafkaException, SystemError:  # The error is fatal to this producer.
                 self.close()
             self._wake_finished(token)
         # Nobody is going to poll again, so fail the remaining calls rather than let them time out.

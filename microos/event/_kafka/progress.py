@@ -8,8 +8,6 @@ metadata holds the rest of a `PartitionProgress`, which lets the partition's nex
 has been handled, continue counting attempts, and tell whether its predecessor crashed.
 """
 
-from __future__ import annotations
-
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Sequence

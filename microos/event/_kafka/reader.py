@@ -4,8 +4,6 @@ Kafka has no index, so a search scans each partition until it has found enough e
 merges the partitions by timestamp, preserving the order within each of them.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence

@@ -12,8 +12,6 @@ one that no handler can decode.
 Sources: CloudEvents 1.0.2 and its Kafka protocol binding; W3C Trace Context.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from contextlib import suppress
@@ -270,7 +268,7 @@ def _headers(message: Any) -> dict[str, str]:
     try:
         pairs = message.headers() or ()
         return {name: text.decode("utf-8", _INVALID_TEXT) if text else "" for name, text in pairs}
-    except (UnicodeDecodeError, SystemError):  # The client library can't decode a header's name.
+    except UnicodeDecodeError, SystemError:  # The client library can't decode a header's name.
         return {}
 
 
@@ -303,7 +301,7 @@ def _time(text: str, message: Any) -> int:
     timestamp: int = message.timestamp()[1] * 1000
     try:
         time = (datetime.fromisoformat(text.upper()) - _EPOCH) // _MICROSECOND
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         time = timestamp
     # A search finds its start by Kafka's timestamps, so it would miss an event with a later time.
     if 0 < timestamp <= time - 1000:

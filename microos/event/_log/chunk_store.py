@@ -6,8 +6,6 @@ to disk before the snapshot that references it. A node without a data directory 
 most recent `limits.EVENTS_IN_MEMORY` bytes of events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 

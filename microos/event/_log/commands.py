@@ -62,7 +62,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
     quotas: dict[str, int] = {}
     """Size limits in bytes for individual topics. A topic at its quota rejects new events."""
 
-    def _changed(self, by: SetRetention) -> "Retention":
+    def _changed(self, by: SetRetention) -> Retention:
         """Return the policy that results from applying a command."""
         quotas = {topic: size for topic, size in {**self.quotas, **by.quotas}.items() if size}
         return Retention(
@@ -159,7 +159,7 @@ class PublishResult(msgspec.Struct, frozen=True, array_like=True, tag=1):
     repeated: tuple[int, ...] = ()
     """The indexes of the records that were duplicates, and so weren't appended."""
 
-    def part(self, start: int, end: int) -> "PublishResult":
+    def part(self, start: int, end: int) -> PublishResult:
         """Return the result for a slice of the records."""
         repeated = tuple(i - start for i in self.repeated if start <= i < end)
         return PublishResult(self.positions[start:end], repeated)

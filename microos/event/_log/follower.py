@@ -5,8 +5,6 @@ when the cluster's timeline is replaced, and a consumer whenever it is assigned 
 one cancels `next_page` and calls it again, which loses no events.
 """
 
-from __future__ import annotations
-
 from microos._base.timing.clock import Clock
 from microos.errors import UnavailableError, UncertainError
 from microos.event._log.chunk import EventFilter
@@ -35,5 +33,5 @@ async def next_page(
     while True:
         try:
             return await store.read(after, event_filter, until=clock.now() + wait)
-        except (UnavailableError, UncertainError):
+        except UnavailableError, UncertainError:
             await clock.sleep(RETRY_DELAY)

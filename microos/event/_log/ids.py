@@ -8,8 +8,6 @@ Expired entries are dropped lazily, on the next lookup in their bucket, so that 
 has to remove a large number of entries.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from struct import Struct
 

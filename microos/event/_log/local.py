@@ -8,8 +8,6 @@
 other nodes, and `event/_retention/` decides what remains of those that have expired.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -495,7 +493,7 @@ class EventLog:
                 self._kernel.members.adverts.set_low_on_space(free < disk_reserve(size))
                 if self._kernel.log.leads():
                     await self._pause_or_resume()
-            except (MicroosError, OSError):
+            except MicroosError, OSError:
                 self._has_old_files = True  # Retry in the next round.
 
     async def _wait_for_disk_check(self) -> None:

@@ -58,7 +58,7 @@ class Jump(msgspec.Struct, frozen=True, array_like=True):
     """The Raft log entry of the event after the jump, as `pack_position` numbers it."""
 
     @classmethod
-    def into(cls, epoch: int, index: int, last: int, entropy: int) -> "Jump":
+    def into(cls, epoch: int, index: int, last: int, entropy: int) -> Jump:
         # Events without a key are partitioned by position, which a round number leaves as it is.
         start = pack_position(epoch, (entropy << 8) % SHIFT_MAX)
         return cls(last, start, pack_position(epoch, index))
@@ -110,7 +110,7 @@ class Provenance(msgspec.Struct, frozen=True, array_like=True):
     since: int = 0
     """The first epoch whose events this cluster has published itself."""
 
-    def after_restore(self, cluster_id: str, epoch: int, last: int, since: int) -> "Provenance":
+    def after_restore(self, cluster_id: str, epoch: int, last: int, since: int) -> Provenance:
         """Return the provenance of a log that was backed up in `epoch`, and restored in `since`."""
         brought = RestoredEvents(cluster_id, self.since, epoch, last)
         return Provenance((*self.restored, brought)[-RESTORES_MAX:], since)

@@ -1,7 +1,5 @@
 """An event store for nodes without a local log, which read through a cluster member."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from microos._base.encoding.codec import Decoder, encode

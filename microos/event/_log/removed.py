@@ -31,7 +31,7 @@ class Removal(NamedTuple):
     time: int = 0
     """In microseconds of Unix time."""
 
-    def merged(self, other: "Removal") -> "Removal":
+    def merged(self, other: Removal) -> Removal:
         return Removal(max(self.position, other.position), max(self.time, other.time))
 
     def follows(self, after: int, since: float) -> bool:

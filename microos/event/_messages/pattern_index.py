@@ -4,8 +4,6 @@ The patterns form a trie of their segments, in which `*` and `**` are ordinary e
 all applicable edges at once, as a nondeterministic automaton does, so it never backtracks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from typing import Generic, TypeVar
 

@@ -9,8 +9,6 @@ deliveries that it rejects, and each of those goes to another subscriber in its 
 one. A batch whose fate is unknown is never sent again, because delivery is at most once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Awaitable, Collection, Sequence

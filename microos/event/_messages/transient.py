@@ -17,8 +17,6 @@ subscription receive no messages.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -6,8 +6,6 @@ the log refuse new events on its topics, whereas its loose claims lose their old
 cause of a rejection.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping
 

@@ -21,8 +21,6 @@ have changed.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
 from math import inf

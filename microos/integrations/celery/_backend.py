@@ -4,8 +4,6 @@ Results are in the bucket `celery.results`, and give way when the store is full.
 they are kept elsewhere (`_chords.py`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

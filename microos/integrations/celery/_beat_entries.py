@@ -4,8 +4,6 @@ Those records serve three purposes. `microos task schedules` lists them, `doctor
 reports stop, and a scheduler without a database of its own finds its last ticks in them.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time

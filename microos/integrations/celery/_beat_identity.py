@@ -9,8 +9,6 @@ claimed one of them before (`Entries`).
 All that use the default queue have the same election, so that queue needs no claim.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from pathlib import Path

@@ -5,8 +5,6 @@ schedule at once. So we compare their entries and tasks, and complain once a dif
 outlasted a deployment.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from hashlib import sha256

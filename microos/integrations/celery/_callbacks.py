@@ -10,8 +10,6 @@ callback, and so do the signal's receivers, because a crash among them skips the
 The chord's callbacks are counted apart, because a chord that has ended no longer calls them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar

@@ -11,8 +11,6 @@ No task may run before this is done, so every process that finds it undone does 
 for several at once, because none replaces what a chord has stored since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache

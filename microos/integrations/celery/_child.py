@@ -1,7 +1,5 @@
 """Makes a task's process behave like a child of Celery's prefork pool."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

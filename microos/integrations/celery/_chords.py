@@ -13,8 +13,6 @@ the body. Every step is safe to repeat, so a task that dies, or is restored from
 begins again. No step reads a task's result, which may have been evicted or lost by then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """How the parts of the bridge find the Celery application, and reach the cluster."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Celery's remote commands, which their sender carries out instead of broadcasting them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

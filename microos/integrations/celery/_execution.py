@@ -19,8 +19,6 @@ attempt has ended. Nothing cheaper is exact, because a machine may fail between 
 | Cancelled | Announces that `revoke` has terminated the task |
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

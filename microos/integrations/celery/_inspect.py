@@ -4,8 +4,6 @@ As in Celery, a worker is named after its machine. Ours have no `--hostname`, so
 machine reply as one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress

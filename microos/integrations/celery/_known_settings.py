@@ -4,8 +4,6 @@ A name in none of these tables counts as ignored, so whatever a later Celery add
 applications that set it. A test fails until the tables cover the installed Celery.
 """
 
-from __future__ import annotations
-
 
 def _by_name(groups: dict[str, str]) -> dict[str, str]:
     """Turn a table of names by their explanation into one of explanations by name."""

@@ -4,8 +4,6 @@ Applications pass tokens and reset links to their tasks, because Celery's worker
 It does attach them to its records, though, and microos prints and stores whatever is attached.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -7,8 +7,6 @@ priority or is a quorum queue, whereas Redis needs no setting.
 Source: https://www.rabbitmq.com/docs/priority
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A probe is a new process. Opening its node would wait for a quorum, because most
 one, and by then the probe would have failed, and every worker would be restarted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

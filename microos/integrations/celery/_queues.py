@@ -4,8 +4,6 @@ A message with an ETA is in Celery's queue only until a worker takes it, and wai
 that worker's memory. So it counts, and is purged, only while it has no worker, due or not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from typing import Any

@@ -4,8 +4,6 @@ The state `REVOKED` is stored only after that commit, and after any termination.
 dies halfway leaves it on no task that will start, and on none that has yet to be terminated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

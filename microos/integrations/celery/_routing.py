@@ -10,8 +10,6 @@ The name depends on nothing but the message, because a sender needn't share the 
 Any task can be sent to any queue, so a worker declares every combination of the two.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

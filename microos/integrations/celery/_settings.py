@@ -5,8 +5,6 @@ worker, and any other causes a warning. Either way, one message lists them all, 
 to restart a worker to learn of the next. `_known_settings.py` has the tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ displays of a message. Celery itself reveals them in two places, which we would 
 in the headers of a retry, and in the error that follows the last one.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

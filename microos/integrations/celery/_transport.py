@@ -1,7 +1,5 @@
 """The kombu transport, which only sends: each of Celery's messages becomes a microos task."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Stands in for the main process of Celery's worker: its signals, and what it says about itself."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -6,8 +6,6 @@ hash. `delete_pattern` has to match the original, and each payload therefore sta
     payload = the key as JSON, a newline, the pickled value
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import pickle

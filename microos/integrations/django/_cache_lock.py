@@ -4,8 +4,6 @@
 lasting for its timeout, and often never release it, so as to run something once per period.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

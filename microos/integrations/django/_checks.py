@@ -1,7 +1,5 @@
 """The app's system checks. Servers and the worker command refuse to start if they find an error."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from importlib import import_module
 from typing import Any

@@ -4,8 +4,6 @@ Django keeps one connection for each thread and database, and only that thread m
 connection pool, closing is what returns a connection to the pool.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import wraps

@@ -1,7 +1,5 @@
 """Translates an entry of `DATABASES` into the URL with which the outbox's relay connects."""
 
-from __future__ import annotations
-
 from os import PathLike
 from typing import Any
 from urllib.parse import parse_qsl

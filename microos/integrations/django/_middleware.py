@@ -4,8 +4,6 @@ Django has no signal for the start of a server, but every server creates a handl
 its middleware. The app therefore adds ours to `MIDDLEWARE`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext

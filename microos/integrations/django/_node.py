@@ -12,8 +12,6 @@ Every process starts in the last row, so a server that uses the cache while Djan
 set up gets a node that serves nothing. `_serve` replaces that node.
 """
 
-from __future__ import annotations
-
 import concurrent.futures.thread  # noqa: F401 - its exit hook must be registered before ours
 import re
 import sys

@@ -1,7 +1,5 @@
 """Enqueues a task or publishes an event once other connections can see the rows that it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import deepcopy
 from functools import partial

@@ -10,8 +10,6 @@ database. Elsewhere, the relay's connections would keep Django from dropping the
 lead to the real one if the run has no test database.
 """
 
-from __future__ import annotations
-
 from functools import cache, partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The table of `microos.db.outbox_table` as a model, which is loaded only if `OUTBOX` is set."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models

@@ -1,7 +1,5 @@
 """What a Django project tells the app: its `MICROOS` setting, and the services in its apps."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass

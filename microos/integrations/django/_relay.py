@@ -1,7 +1,5 @@
 """Points the outbox's relay at the database that the setting `OUTBOX` names."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -5,8 +5,6 @@ or SIGTERM, Django's parent kills that child, which would lose the sessions and 
 We replace the parent's loop with one that passes the request on, and waits.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -31,7 +29,7 @@ def _run_children() -> int:
             try:
                 if child.wait() != RELOAD:
                     return child.returncode
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 child.terminate()
                 child.wait()
                 raise

@@ -1,7 +1,5 @@
 """The session backend, which keeps sessions in the key-value store."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Signs the values of the cache and the sessions with the project's `SECRET_KEY`."""
 
-from __future__ import annotations
-
 import logging
 
 from django import conf

@@ -4,8 +4,6 @@ Nothing relays them, although their transactions have committed. The same goes f
 the setting now names another database. We ask through Django, as SQLAlchemy may not be installed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
@@ -50,7 +48,7 @@ def stranded_rows(alias: str) -> OutboxProblem | None:
                 cursor.execute(f"SELECT 1 FROM {TABLE} WHERE topic <> -1 LIMIT 1")
                 if cursor.fetchone() is None:
                     return None
-    except (Error, ImproperlyConfigured):
+    except Error, ImproperlyConfigured:
         return None  # The project has no such database, or will report its outage itself.
     return OutboxProblem(
         f'{TABLE} has tasks or events, but MICROOS["OUTBOX"] doesn\'t name the database {alias!r}',

@@ -7,8 +7,6 @@ module runs it, so a stored path leads only to modules that the worker has impor
     send_mail.enqueue("ann")  ─▶  django.mysite.default(QueuedCall("mail.tasks.send_mail", ["ann"]))
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

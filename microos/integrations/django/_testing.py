@@ -6,8 +6,6 @@ not use it at once, so `enqueue` waits for the task's first attempt, as a call w
 handler.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Defers work until the calling thread's transactions have committed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -10,8 +10,6 @@
 | `_testing.py` | How tasks run inside a `TestCase` |
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from importlib import import_module
 from types import ModuleType

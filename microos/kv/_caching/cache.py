@@ -42,8 +42,6 @@ therefore gets only part of the time that is left, so that the caller can still 
 Source: the leases in Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), §3.2.1.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import partial
@@ -442,7 +440,7 @@ class CacheLookup:
                 else:
                     await self._cache.claims.delete(self._key, if_version=claim)
                 return
-            except (ConflictError, UnauthorizedError):
+            except ConflictError, UnauthorizedError:
                 return  # The claim is gone already, or retrying would only be denied again.
             except MicroosError as error:
                 if isinstance(error, LimitError):

@@ -4,8 +4,6 @@ Keys are computed and results are serialized in the caller's thread, so the node
 bytes (`kv/_caching/cache.py`).
 """
 
-from __future__ import annotations
-
 import inspect
 import linecache
 import os

@@ -11,8 +11,6 @@ overridden method may hide part of the contents. For example, `items()` on Flask
 yields only the first value of each key.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 from collections import OrderedDict, deque

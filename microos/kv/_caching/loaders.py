@@ -1,7 +1,5 @@
 """Tells the callers of a cached function when the process that is loading their value has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -27,8 +27,6 @@ Consistency" (SOSP 1989). Unlike there, writers never wait for leases, so stalen
 Threads: any. The records are only changed with `shared_state.lock` held.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from math import inf

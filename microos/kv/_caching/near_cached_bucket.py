@@ -3,8 +3,6 @@
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, TypeVar
 

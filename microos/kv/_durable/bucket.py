@@ -3,8 +3,6 @@
 Threads: any. Operations start in their caller's thread, and a bucket's attributes never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar

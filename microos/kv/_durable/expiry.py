@@ -9,8 +9,6 @@ could reappear on another node, or after a restart. A read of a key that is due 
 that command. If the cluster can't commit it, the read fails rather than return the value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf

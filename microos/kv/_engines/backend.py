@@ -4,8 +4,6 @@ An adapter never repeats a write that the server may have applied. It reports ea
 outcome separately, because a batch combines the operations of unrelated callers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 

@@ -8,8 +8,6 @@ engine is down.
 Updates are compare-and-set loops (`_kernel/writes/combiner.py`), and watches poll.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

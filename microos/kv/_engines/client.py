@@ -17,8 +17,6 @@ A version is the Unix time in microseconds followed by 64 random bits. Versions 
 reused, even after a key has been deleted or the engine has lost its data.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -9,8 +9,6 @@ that version in its own round trip (`client.py`).
 An in-memory bucket only has a marker while it is being moved, so a cache may restart empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ A batch takes two round trips: one to read keys, and one to write them, with `ca
 depends on the old one. pymemcache can't pipeline different write commands, so this module does.
 """
 
-from __future__ import annotations
-
 import re
 import select
 import socket

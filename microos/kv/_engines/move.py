@@ -32,8 +32,6 @@ Keys that an operator has discarded on the engine stay there, because it may be 
 so (`DISCARDED`), and a later move to the engine deletes them instead of adding to them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

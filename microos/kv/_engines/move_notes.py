@@ -5,8 +5,6 @@ have been written there. Only the note tells. The notes are keys on the engine, 
 interrupted move, and need no memory here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from typing import Any

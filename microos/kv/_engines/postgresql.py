@@ -10,8 +10,6 @@ its own fault, the server rolls back all of them, and we send the others again.
 Source: the PostgreSQL manual, "Read Committed Isolation Level".
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time

@@ -13,8 +13,6 @@ PgBouncer 1.18. The server's own timeouts end the statements that we have abando
 Source: the PostgreSQL manual, "Pipeline Mode".
 """
 
-from __future__ import annotations
-
 import select
 import time
 from collections.abc import Iterator, Sequence
@@ -136,7 +134,7 @@ class _PostgreSQLConnection:
             self._send(statements)
             for reply in self._replies():
                 replies.append(reply)  # noqa: PERF402 - an exception must not discard the replies
-        except (psycopg.Error, OSError):
+        except psycopg.Error, OSError:
             # A server that ends the session first says at which statement it has stopped.
             if all(reply.status != ExecStatus.FATAL_ERROR for reply in replies):
                 raise
@@ -180,7 +178,7 @@ class _PostgreSQLConnection:
         """End a failed transaction, and return whether the connection can be used again."""
         try:
             return self.exchange([PipelineStatement("ROLLBACK")])[0].status == ExecStatus.COMMAND_OK
-        except (psycopg.Error, OSError):
+        except psycopg.Error, OSError:
             return False
 
     def close(self) -> None:

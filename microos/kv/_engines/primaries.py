@@ -17,8 +17,6 @@ then goes by its own copy and by what it has seen itself.
 Source: the PostgreSQL manual, "Timelines" and "Failover".
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -13,8 +13,6 @@ cluster the one that has its hash slot. Every ping looks the primaries up again.
 Source: the Redis Cluster specification, "Redirection and resharding".
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence
@@ -287,7 +285,7 @@ class RedisBackend(UnorderedBackend):
         self._pools = {seed: RedisPool(seed, self._options) for seed in self._seeds}
         try:
             self._pools[self._seeds[0]].create_connection()
-        except (TypeError, redis.RedisError):  # An `ssl_*` option is invalid, or TLS is off.
+        except TypeError, redis.RedisError:  # An `ssl_*` option is invalid, or TLS is off.
             raise ValueError from None
 
         self._sentinels = None

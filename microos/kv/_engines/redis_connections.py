@@ -11,8 +11,6 @@ In the first two cases, one connection finds out for all of them. A retired conn
 current pipeline, because closing it would leave the outcome of its writes unknown.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

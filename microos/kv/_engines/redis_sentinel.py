@@ -7,8 +7,6 @@ one with the highest configuration epoch, as they do among themselves.
 Source: the Redis documentation, "Sentinel client spec" and "High availability with Redis Sentinel".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

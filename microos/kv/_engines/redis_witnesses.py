@@ -11,8 +11,6 @@ lists the tokens that the witnesses had when its bucket was first used.
 Source: the Redis Cluster specification, "Key distribution model" and "Hash tags".
 """
 
-from __future__ import annotations
-
 from binascii import crc_hqx
 from itertools import count
 

@@ -3,8 +3,6 @@
 Threads: any. Operations start in their caller's thread, and a bucket's attributes never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast

@@ -11,8 +11,6 @@ there are only a few, each one is sent immediately.
 Threads: one at a time. The node's thread has one coordinator, and so does each data path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial

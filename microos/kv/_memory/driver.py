@@ -12,8 +12,6 @@ The simulator's `cores` layer runs this driver on its event heap
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from math import inf

@@ -15,8 +15,6 @@ That node saves its replicas too, so either of the two can bring them back.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 

@@ -23,8 +23,6 @@ Its header comes last. If it replaces a bloated table, that one stays in use unt
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from math import ceil, inf

@@ -7,8 +7,6 @@ In any doubt, the caller asks the owner as usual.
 Threads: any. The open table is replaced in one step, and each read checks that it is still valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf

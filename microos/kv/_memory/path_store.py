@@ -8,8 +8,6 @@ reads use the node's own replicas directly.
 Threads: one at a time, whichever runs the data path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Protocol

@@ -21,8 +21,6 @@ file. It ends the process without counting as a death, and leaves the mirror to 
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress

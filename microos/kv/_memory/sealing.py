@@ -10,8 +10,6 @@ whether it is worth waiting for. Without a quorum it can't, which only costs ava
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import trio
 
 from microos._base.telemetry.log_record import log_event

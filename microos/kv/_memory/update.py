@@ -7,8 +7,6 @@ the key until the corresponding write arrives (`ring/conditional_write.py`).
 Threads: one at a time, whichever runs the update's data path.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 

@@ -18,8 +18,6 @@ the stream's *lease*.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

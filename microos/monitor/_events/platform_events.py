@@ -24,8 +24,6 @@ A new leader therefore republishes the events from the last minute. This is harm
 node assigns the same ID to a given event and the event log deduplicates events by ID.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Annotated, Any
 

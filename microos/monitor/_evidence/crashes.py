@@ -4,8 +4,6 @@ A supervisor restarts them too quickly for `node_down`. The crashes of other pro
 history of their services.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from microos._base.types import NodeId

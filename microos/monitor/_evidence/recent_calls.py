@@ -1,7 +1,5 @@
 """Condenses the nodes' call histories into what the rules for errors and latency need."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

@@ -4,8 +4,6 @@ This module holds both ends of each query. `Monitor` presents the results to app
 health evaluator applies its rules to them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ All remote reads run concurrently under one deadline, so a hung node or a lost q
 snapshot by that much and no more. Whatever couldn't be read is recorded, never left out silently.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf

@@ -3,8 +3,6 @@
 Ages are sent instead of times, so that a report doesn't depend on the node's wall clock.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The recorder holds no state that matters: it compares the two and commits the di
 leader simply carries on. It sleeps until something changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from math import inf

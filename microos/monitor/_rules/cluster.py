@@ -1,7 +1,5 @@
 """The health rules for the cluster itself: its quorum, its nodes and its storage."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -11,8 +11,6 @@ Evidence that doesn't depend on a starved process keeps counting. The kernel acc
 connection by itself, for example, so a firewall in front of a starved node is still reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

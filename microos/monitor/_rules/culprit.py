@@ -3,8 +3,6 @@
 Ejections and rollbacks are the router's own verdicts, so a finding always agrees with the routing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

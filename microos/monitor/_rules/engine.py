@@ -1,7 +1,5 @@
 """The health rules for external engines, and for the data that the cluster expects in them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

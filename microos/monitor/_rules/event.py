@@ -1,7 +1,5 @@
 """The health rules for durable events and their consumer groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from shlex import quote
 from typing import NamedTuple

@@ -5,8 +5,6 @@ lock that changes hands always has a recent owner. Without contention, a lock ha
 the threshold is much higher. Elections are exempt, because their `warn_after` is infinite.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator
 from itertools import islice

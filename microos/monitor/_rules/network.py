@@ -3,8 +3,6 @@
 reports ─▶ the likely cause of each failed path ─▶ one finding per cause, which lists the pairs
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

@@ -8,8 +8,6 @@ its calls to the last service that holds them up. If that one lacks CPU time, it
 bottleneck, and the finding about the CPU stands in for ours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The health rules for peerings. Each peering gets at most one finding."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from microos._peering.status import PeeringStatus

@@ -12,8 +12,6 @@ A finding is only omitted while its cause is reported, or is known to have just 
 starvation is a cause of a different kind, which makes other rules misfire (`cpu.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The health rules for services and their instances."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from statistics import median_low

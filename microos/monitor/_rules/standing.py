@@ -1,7 +1,5 @@
 """The health rules for instances, workers and consumers that are unfit for work, or get none."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from microos.discovery._eligibility import CRITICAL, NO_SHARE

@@ -1,7 +1,5 @@
 """The health rules for background tasks and cron schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from microos._base import limits

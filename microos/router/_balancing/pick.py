@@ -40,8 +40,6 @@ Threads: any. All data paths share this state, so a change that takes several st
 `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

@@ -12,8 +12,6 @@ Threads: any. An attempt belongs to one call, whose result may be decoded in ano
 reports to is guarded by `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

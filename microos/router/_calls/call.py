@@ -17,8 +17,6 @@ A call has no retry state until an attempt fails or becomes overdue (`encoded_ca
 Threads: one at a time, whichever runs the dispatcher's data path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from math import inf

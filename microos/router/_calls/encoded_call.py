@@ -3,8 +3,6 @@
 Threads: one at a time, whichever runs the call's data path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

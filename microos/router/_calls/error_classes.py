@@ -18,8 +18,6 @@ application's thread.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterable, Iterator, Sequence

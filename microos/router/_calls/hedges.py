@@ -19,8 +19,6 @@ Source: Dean and Barroso, "The Tail at Scale" (CACM 2013), hedged requests.
 Threads: one at a time, whichever runs the call's data path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

@@ -7,8 +7,6 @@ have no common base class for those, and importing them all would be slow, so th
 Threads: any.
 """
 
-from __future__ import annotations
-
 import errno
 
 NETWORK_ERRORS = {

@@ -227,7 +227,7 @@ class Circuit:
 class CircuitPermit(msgspec.Struct, eq=False):
     """Permission to send one call through a circuit. Only the first outcome is recorded."""
 
-    _circuits: "EndpointCircuits"
+    _circuits: EndpointCircuits
     _node: str
     _circuit: Circuit | None
     _generation: int

@@ -71,7 +71,7 @@ class Tally(msgspec.Struct, array_like=True):
         if key_hash in self.key_failures or len(self.key_failures) < KEYS_MAX:
             self.key_failures[key_hash] = self.key_failures.get(key_hash, 0) + 1
 
-    def add(self, other: "Tally") -> None:
+    def add(self, other: Tally) -> None:
         """Add more of a version's outcomes, which never have `key_failures`."""
         self.successes += other.successes
         self.failures += other.failures

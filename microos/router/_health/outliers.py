@@ -24,8 +24,6 @@ Threads: any. All data paths share this state, so a change that takes several st
 `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated
 

@@ -16,8 +16,6 @@ is generated only when a report changes.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 

@@ -8,8 +8,6 @@ its own rules decide which redirects keep their credentials and cookies.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from urllib.parse import SplitResult, unquote, urljoin, urlsplit

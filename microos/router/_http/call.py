@@ -9,8 +9,6 @@ Source: RFC 9110, section 9.2.2, for the idempotent methods.
 Threads: any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from http import HTTPStatus

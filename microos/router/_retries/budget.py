@@ -17,8 +17,6 @@ Threads: any. All data paths share this state, so a change that takes several st
 `shared_state.lock`. Only `record_hedged_call` runs without it, since a lost update does no harm.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 INTERVALS = 10

@@ -36,8 +36,6 @@ Reliability Engineering" (2016), ch. 22, retries.
 Threads: one at a time, whichever runs the call's data path.
 """
 
-from __future__ import annotations
-
 from microos._base.failures.exceptions import is_overload, is_raised_as
 from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import Backoff

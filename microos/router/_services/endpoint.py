@@ -4,8 +4,6 @@ Threads: any. All data paths share this state, so a change that takes several st
 `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType

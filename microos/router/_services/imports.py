@@ -15,8 +15,6 @@ that mean the same everywhere (`router/_calls/call.py`).
 Threads: any.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from microos.errors import NoMemberError

@@ -8,8 +8,6 @@ Threads: any. All data paths share this state, so a change that takes several st
 `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from types import MappingProxyType

@@ -17,8 +17,6 @@ other people's calls too, however they were assigned.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 

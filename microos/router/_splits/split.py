@@ -24,8 +24,6 @@ Threads: any. All data paths share this state, so a change that takes several st
 `shared_state.lock`.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from collections.abc import Collection, Mapping

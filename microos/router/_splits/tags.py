@@ -15,8 +15,6 @@ Every node can read the secret, since every node may choose its calls' metadata 
 Threads: any. The conditions are replaced in one step.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -10,8 +10,6 @@ The hooks run the application's code, so the node calls them in threads, and sto
 hangs. It does time the heartbeats itself, so that they cease if it hangs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol

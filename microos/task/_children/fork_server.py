@@ -7,8 +7,6 @@ Each request is one byte with the new child's descriptors, and gets no response.
 pool talks to the child and its keeper, so no task depends on the server.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

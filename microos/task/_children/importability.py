@@ -4,8 +4,6 @@ This is decided when the node opens, without starting a child, because trying wo
 top-level code of a careless script a second time.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import pickle

@@ -9,8 +9,6 @@ own. The keeper adopts orphans, so it can find them all, even if the child or th
 A spawned child forks here before it imports anything else, which is safe on macOS too.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Creates a pool's processes: through a fork server where that is safe, or as new interpreters."""
 
-from __future__ import annotations
-
 import pickle
 import socket
 import subprocess

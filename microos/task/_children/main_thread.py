@@ -1,7 +1,5 @@
 """Runs a child's tasks in its main thread, the only one that signals can interrupt."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -11,8 +11,6 @@ A fork server gets only the `ChildApplication`, and responds with `ForkServerLoa
 Each message is a pickle, preceded by its length. Both ends run the same code as the same user.
 """
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -16,8 +16,6 @@ The pools of the standard library, loky and pebble don't fit: they either can't 
 or have no channel through which a running task reports its logs and its progress.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal
@@ -426,7 +424,7 @@ class _Child:
             await self._sending.acquire()
         try:
             await self._stream.send_all(frame(message))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # If the child is gone, `_reap` finds out why.
         finally:
             self._sending.release()

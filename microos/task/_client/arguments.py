@@ -1,7 +1,5 @@
 """Checks that a function is a task, and encodes the arguments with which it is enqueued."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

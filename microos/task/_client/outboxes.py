@@ -10,8 +10,6 @@ hasn't received. The relay doesn't let a reminder wait behind an older task with
 `TaskRelay._park`), so other nodes are only ever a moment behind.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol

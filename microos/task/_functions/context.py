@@ -5,8 +5,6 @@ created the worker's: importing a module, or calling a factory
 (`_hosting/servers/app_origin.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar

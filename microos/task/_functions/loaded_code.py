@@ -8,8 +8,6 @@ imported. Opening the node would be too late: a lazy node opens at the first req
 Only a file's contents count, so reinstalling or touching it changes nothing.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

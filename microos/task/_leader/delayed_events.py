@@ -7,8 +7,6 @@ two steps therefore leaves its events in the store, and the next one publishes t
 store discards the duplicates by their ID. Kafka doesn't, so there they are published at least once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple

@@ -7,8 +7,6 @@ queue causes no commands. Old results are removed by the `RetentionTimer` in
 `task/_client/store.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

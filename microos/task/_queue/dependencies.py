@@ -4,8 +4,6 @@ This is kept apart from the tasks' records, so that a task with 10,000 dependenc
 again whenever one of them succeeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

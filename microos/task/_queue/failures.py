@@ -9,8 +9,6 @@ and only what exceeds the reserve counts against the quota.
     ├───────────────────── quota ──────────────────────┼── reserve ───┤
 """
 
-from __future__ import annotations
-
 from microos._base import limits
 from microos.task._records.record import CANCELLED_DEPENDENCY, DECLARED_ERROR, HANDLED, TaskRecord
 

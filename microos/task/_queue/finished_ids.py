@@ -8,8 +8,6 @@ Each bucket is in insertion order, and `order` lists the bucket of every entry. 
 therefore the first one in the bucket that `order` names first.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from math import ceil, inf
 from struct import Struct

@@ -61,8 +61,6 @@ Invariants
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right, insort
 from collections.abc import Iterator
 from math import fsum

@@ -19,8 +19,6 @@ Invariants:
 Source: Garcia-Molina and Salem, "Sagas" (SIGMOD 1987).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

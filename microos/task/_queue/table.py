@@ -12,8 +12,6 @@ Records and index entries are stored as `bytes`, which halves their size and hid
 garbage collector. An index entry is a big-endian sort key followed by the task's key.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ An attempt uses capacity from its assignment until its worker reports it or lose
 That includes an attempt whose task has been cancelled, because its code may still be running.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import ceil, inf
 

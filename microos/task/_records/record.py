@@ -88,7 +88,7 @@ def id_of(key: str) -> str:
     return key.partition("\0")[2]
 
 
-def is_scheduled_run(key: str, task: "TaskRecord") -> bool:
+def is_scheduled_run(key: str, task: TaskRecord) -> bool:
     """Return whether a cron schedule has enqueued a task, which shows in its generated ID."""
     return "@" in key and not task.has_own_id and id_of(key).startswith(f"{task.name}@")
 

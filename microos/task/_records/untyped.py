@@ -15,7 +15,7 @@ def decode_untyped(data: bytes, *, is_json: bool = False) -> Any:
         if is_json:
             return msgspec.json.decode(data)
         return UNTYPED.decode(data) if data else None
-    except (RemoteProtocolError, ValueError, RecursionError):
+    except RemoteProtocolError, ValueError, RecursionError:
         return "(cannot be decoded)"
 
 
@@ -30,5 +30,5 @@ def arguments_by_name(data: bytes) -> dict[str | int, Any]:
             label = names[position] if position < len(names) else position
             arguments[label] = value
         return {**arguments, **sent.get("k", {})}
-    except (TypeError, AttributeError):  # The body is malformed, so show it as it is.
+    except TypeError, AttributeError:  # The body is malformed, so show it as it is.
         return {0: body}

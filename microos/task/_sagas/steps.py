@@ -7,8 +7,6 @@ process commits through its own node, because the fencing number is all that it 
 (`task/_queue/sagas.py`). A rejection takes the same route as a result (`rejections.py`).
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

@@ -13,8 +13,6 @@ midnight or of half an hour its results depend on where the search starts. Nodes
 schedule at different times must agree on its ticks.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -111,7 +109,7 @@ class CronExpression:
 
         try:
             self._zone = ZoneInfo(timezone)
-        except (ZoneInfoNotFoundError, ValueError, OSError):
+        except ZoneInfoNotFoundError, ValueError, OSError:
             raise ValueError(
                 f"unknown time zone {quoted(timezone)}; "
                 "expected an IANA name such as 'Europe/Berlin'"

@@ -13,8 +13,6 @@ The stored declaration remains in force until it is replaced, so a new version f
 ticks that its predecessor left behind, and its own expression never applies retroactively.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice

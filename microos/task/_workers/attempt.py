@@ -3,8 +3,6 @@
 A child process runs its attempts with this module too, while its parent watches the clock.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -9,8 +9,6 @@ therefore hands them back after a moment, which costs them nothing. They wait he
 child, so a task that kills its child takes no other with it.
 """
 
-from __future__ import annotations
-
 import trio
 
 from microos._base.timing.clock import Clock

@@ -14,8 +14,6 @@ itself, and one that it would wait behind. A worker that reports one outcome at 
 Source: the transaction batching of Linux's ext4 journal (`max_batch_time` in ext4(5)).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf

@@ -12,8 +12,6 @@ the worker can therefore hand a task back (`PauseWorker`). If gossip merely susp
 tasks stay with it until its session ends, because moving them could run them twice.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

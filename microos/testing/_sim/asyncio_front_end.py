@@ -5,8 +5,6 @@ in an application. Only its two links to the node's thread are replaced, because
 one thread here. There is no data path, so every operation goes through the portal.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial, wraps

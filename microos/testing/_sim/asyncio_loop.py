@@ -9,8 +9,6 @@ its context. Suspending a process holds its callbacks back, and killing it cance
 Callbacks run while trio is idle, outside any trio task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -13,8 +13,6 @@ A timer with deadline d fires at the first nanosecond t for which now_at(t) >= d
 woken early.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager

@@ -5,8 +5,6 @@ if the scenario or any node raises an exception. Only the clock, randomness, soc
 simulated: `cluster[0]` is a real `Node`, just like one returned by `microos.open`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial

@@ -5,8 +5,6 @@
 The listener stands in for the node's HTTP API, and serves only the peering routes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial

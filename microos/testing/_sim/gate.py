@@ -6,8 +6,6 @@ the exception: they still fire in a dead process, so that shielded cleanup code 
 finish.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

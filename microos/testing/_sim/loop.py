@@ -1,7 +1,5 @@
 """Runs trio on virtual time with deterministic scheduling, and can trace every task step."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Awaitable, Callable
 from itertools import count

@@ -1,7 +1,5 @@
 """A simulated machine: the clock, disk and address that survive a restart of its process."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 

@@ -22,8 +22,6 @@ task wake-ups but not packet delivery. A crash takes down the whole host. Unless
 silent, the host's open streams are reset.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 from collections import deque

@@ -4,8 +4,6 @@ What happens to the n-th packet on a link depends only on (seed, link, n) and on
 cut or clogged at that time. All delays are integer nanoseconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import permutations
 from typing import Literal, get_args

@@ -1,7 +1,5 @@
 """A simulated process, which runs a node under trio and can crash at any time."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -13,8 +13,6 @@ No other module uses these private names, and `tests/unit/testing/sim/test_trio_
 if a new version of trio changes them.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -16,8 +16,6 @@ Exponential and log-uniform samples are computed entirely in integer arithmetic,
 floating-point functions such as `log` give different results on different platforms.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Simulated tables (`_kernel/storage/tables.py`), which share the fate of a `MemoryDisk`."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Mapping
 

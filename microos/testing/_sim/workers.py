@@ -4,8 +4,6 @@ Only what the operating system provides is simulated: a process record is live f
 process runs, and the directory's lock is the one on its `MemoryDisk`.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Selects the front ends and roles that a test runs with."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 from typing import get_args

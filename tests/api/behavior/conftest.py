@@ -1,7 +1,5 @@
 """The `app` fixture runs a test with every front end and role (see `tests/support/app.py`)."""
 
-from __future__ import annotations
-
 from functools import wraps
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The fixture runs tests, handlers and callbacks where an application would run them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

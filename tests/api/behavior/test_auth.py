@@ -1,7 +1,5 @@
 """Accounts, tokens and access rules."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any

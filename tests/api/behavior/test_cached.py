@@ -1,7 +1,5 @@
 """`microos.cached`: keys, hits that equal misses, and invalidation."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Unary calls, middleware and metadata."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Config documents, typed values, layers and secrets."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, cast
 

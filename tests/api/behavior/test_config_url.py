@@ -1,7 +1,5 @@
 """`open` reads `config.url` before any of the application's code runs."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Context belongs to one request: variables, the identity and the deadline end with it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextvars import Context, ContextVar, copy_context
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls and store operations run in the caller's loop or thread, with unchanged guarantees."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

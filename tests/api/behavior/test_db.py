@@ -1,7 +1,5 @@
 """Tables in databases that nodes serve."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

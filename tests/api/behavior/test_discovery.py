@@ -1,7 +1,5 @@
 """Service discovery."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -246,7 +246,7 @@ class Card(pydantic.BaseModel):
     last_digits: str
 
     @pydantic.model_validator(mode="after")
-    def record_thread(self) -> "Card":
+    def record_thread(self) -> Card:
         VALIDATED_IN.add(threading.current_thread().name)
         return self
 

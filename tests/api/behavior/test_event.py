@@ -1,7 +1,5 @@
 """Messages and durable events."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import UTC, datetime
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Events on Kafka work in every front end, and obey an enforced policy."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import BaseModel
 

@@ -4,8 +4,6 @@ An exception keeps every frame that it has passed through. If one of those frame
 exception, only a full collection frees them, and a large application rarely runs one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

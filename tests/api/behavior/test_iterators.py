@@ -1,7 +1,5 @@
 """Every watch, subscription, scan and stream follows one protocol."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Buckets of the key-value store."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from math import inf, nan

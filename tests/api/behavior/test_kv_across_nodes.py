@@ -1,7 +1,5 @@
 """Every operation of the store works on a node that has joined another."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import BaseModel
 

@@ -1,7 +1,5 @@
 """Buckets on an external engine behave the same for every front end and role."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import BaseModel
 

@@ -1,7 +1,5 @@
 """Leases with real threads and event loops. `tests/unit/sync/` covers their timing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Lifespan hooks: their order, their resources and their failures."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Structured logs, read and configured across the cluster."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Application and node metrics, aggregated across the cluster."""
 
-from __future__ import annotations
-
 from functools import partial
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Health checks and node status."""
 
-from __future__ import annotations
-
 import pytest
 
 import microos

@@ -1,7 +1,5 @@
 """The near cache of buckets and of `microos.cached`: hits, invalidation and authorization."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Nothing but documented API is reachable from a running node without an underscore."""
 
-from __future__ import annotations
-
 import inspect
 import pydoc
 from collections.abc import AsyncIterator, Iterator, Mapping

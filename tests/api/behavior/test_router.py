@@ -1,7 +1,5 @@
 """Load balancing policies, instance selection, traffic splits and rate limits."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Steps and compensations."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import uuid

@@ -1,7 +1,5 @@
 """A handler uses a second node in its process, which belongs to another cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

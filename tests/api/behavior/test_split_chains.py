@@ -1,7 +1,5 @@
 """A split by metadata holds along a chain of calls and HTTP requests, but not for strangers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from io import BytesIO

@@ -1,7 +1,5 @@
 """Calls that send or return streams."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

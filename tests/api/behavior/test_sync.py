@@ -1,7 +1,5 @@
 """Locks, semaphores and leader elections."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Background tasks and delayed events."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

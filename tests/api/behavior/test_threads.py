@@ -4,8 +4,6 @@ If this test fails, it names the function and its caller. Either that call is a 
 function needs a declaration (`docs/internals/threads-and-workers.md`).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Distributed tracing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Work that is left in a coroutine, which nobody awaits, must not pass for done."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from inspect import iscoroutinefunction

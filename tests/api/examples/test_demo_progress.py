@@ -1,7 +1,5 @@
 """The demo is never silent for long. `tests/system/proc/test_demo.py` runs the whole of it."""
 
-from __future__ import annotations
-
 import importlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Takes examples/django_site through releases, logrotate, a cron job and a restart, under load."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Follows the README of examples/django_site, on PostgreSQL."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

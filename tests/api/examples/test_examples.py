@@ -1,7 +1,5 @@
 """Runs every example on loopback and checks its output and exit status."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

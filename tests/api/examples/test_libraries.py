@@ -1,7 +1,5 @@
 """Runs the examples of Raft and gossip as processes, and misuses the three libraries."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

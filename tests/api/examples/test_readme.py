@@ -1,7 +1,5 @@
 """Runs the README's examples as real processes, with the code and commands that it prints."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Runs `examples/shop`: its own tests, under `microos dev`, and as separate services."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

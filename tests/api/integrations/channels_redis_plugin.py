@@ -1,7 +1,5 @@
 """A pytest plugin that runs the test suite of channels_redis with our layer in place of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """A site whose tasks run in a dedicated worker."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

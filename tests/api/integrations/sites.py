@@ -1,7 +1,5 @@
 """Runs a Django project's commands and servers as processes, in a clean environment."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -6,8 +6,6 @@ Each suite needs a process of its own, because it brings settings and top-level 
 sleep for a minute in total and allow as little as 10 ms of delay, so they run in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """The backends for cachelib and `limits`, and what they have in common with Django's."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

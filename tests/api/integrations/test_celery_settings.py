@@ -1,7 +1,5 @@
 """Each of Celery's settings works, is irrelevant, stops the worker, or causes a warning."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace

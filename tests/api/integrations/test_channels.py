@@ -4,8 +4,6 @@
 `tests/system/proc/test_websockets.py` real servers. The numbers of issues refer to channels_redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Dedicated workers, which hold their application once, and reload on SIGHUP as servers do."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal

@@ -1,7 +1,5 @@
 """The cache and session backends, compared with Django's own locmem and database backends."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import warnings

@@ -1,7 +1,5 @@
 """The Django app and the backend for `django.tasks`, in a project that has no glue code."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tasks and events that commit with the transactions of Django's ORM."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

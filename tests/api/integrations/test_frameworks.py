@@ -1,7 +1,5 @@
 """The FastAPI, Starlette and Flask integrations, in the real frameworks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

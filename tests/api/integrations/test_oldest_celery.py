@@ -3,8 +3,6 @@
 To run some of them by hand, put `build/servers/oldest-celery` on `PYTHONPATH`.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import subprocess

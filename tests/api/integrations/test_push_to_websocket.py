@@ -1,7 +1,5 @@
 """`push_to_websocket`, with a client that the test controls through ASGI messages."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A reload runs the release behind a symlink, or fails visibly, whoever has started the command."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Only a lock that has protected a request's own work can fail its response."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager

@@ -5,8 +5,6 @@
 Run it once for each release. The files of a published version are never written again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

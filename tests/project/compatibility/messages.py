@@ -1,7 +1,5 @@
 """Finds the types that cross the network or reach the disk, and makes an example of each."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Iterator

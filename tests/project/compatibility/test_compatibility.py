@@ -8,8 +8,6 @@ A release doesn't rewrite a directory that it takes over, so `0.6.0-from-0.5.0` 
 0.5.0 that 0.6.0 has opened and backed up, with the old messages that it may still contain.
 """
 
-from __future__ import annotations
-
 import json
 import tarfile
 from enum import Enum

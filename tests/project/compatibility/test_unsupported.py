@@ -4,8 +4,6 @@ Those with join tokens held their cluster's keys, so they must never be served w
 That archive has the directories of a `member`, of a `client`, and of a node that was `refused`.
 """
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 from pathlib import Path

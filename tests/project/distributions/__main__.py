@@ -11,8 +11,6 @@ wheel for that Python version and is compatible with the other extras. The outpu
 dependencies for which this is above the declared minimum.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ the checkout. There are no servers either: each driver connects to a closed port
 recognize that driver's connection error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

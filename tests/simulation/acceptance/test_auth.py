@@ -1,7 +1,5 @@
 """Acceptance tests for authentication and authorization on simulated clusters."""
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64encode
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 The limits are lowered, so that a few hundred operations exceed them many times over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

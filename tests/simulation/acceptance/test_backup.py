@@ -1,7 +1,5 @@
 """A backup holds all unfinished work, whichever node takes it, or says what it lacks."""
 
-from __future__ import annotations
-
 import pytest
 
 import microos

@@ -1,7 +1,5 @@
 """Neither routing nor findings hold an instance responsible for what others did."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 

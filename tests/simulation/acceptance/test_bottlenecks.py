@@ -1,7 +1,5 @@
 """An overload is reported once, by its bottleneck, and only while it lasts."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

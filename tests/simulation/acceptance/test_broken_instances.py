@@ -1,7 +1,5 @@
 """An instance or a version that is alive but wrong loses its calls, and gets the blame."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -115,7 +113,7 @@ async def served(node: Node, fault: str, calls: int) -> Counter[int | str]:
     for _ in range(calls):
         try:
             found[await use(node, fault)] += 1
-        except (MicroosError, httpx.HTTPError):
+        except MicroosError, httpx.HTTPError:
             found["failed"] += 1
     return found
 

@@ -1,7 +1,5 @@
 """A node keeps working while the link to one member is broken."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import get_args

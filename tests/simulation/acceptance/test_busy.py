@@ -1,7 +1,5 @@
 """A paused process is declared dead, but its calls last as long as their connection."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial

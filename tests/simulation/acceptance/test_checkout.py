@@ -1,7 +1,5 @@
 """The checkout of `examples/shop` under crashes, partitions, cancellations and a deployment."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Awaitable, Callable, Iterator

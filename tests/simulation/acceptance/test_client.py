@@ -1,7 +1,5 @@
 """Acceptance tests for client mode (`settings.client`)."""
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

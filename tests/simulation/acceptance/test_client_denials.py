@@ -1,7 +1,5 @@
 """What operators see of clients that have an account, under an enforced policy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`node.auth` on a client that logs users in."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A service with an account, while it starts and while its cluster is down."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Acceptance tests for clocks and queue bounds on simulated clusters."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -5,8 +5,6 @@ against what was acknowledged. A key may only be missing if the scenario allows 
 cluster reports them, and it then has to stay missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from copy import copy

@@ -1,7 +1,5 @@
 """Acceptance tests for config on simulated clusters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Copying another cluster's events never skips, repeats or stalls silently."""
 
-from __future__ import annotations
-
 import random
 import shlex
 from collections import Counter

@@ -1,7 +1,5 @@
 """What is acknowledged as durable is on a disk, so it is refused while the voters have none."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Acceptance tests for databases on simulated clusters."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
@@ -195,7 +193,7 @@ def test_a_call_names_the_database_that_no_node_serves() -> None:
                 await orders.read("o", timeout=1.0)
             except NoMemberError as error:
                 return "no node serves the database 'foo'" in str(error)
-            except (UnavailableError, UncertainError):
+            except UnavailableError, UncertainError:
                 pass
             finally:
                 assert cluster.now < started + 1.1

@@ -1,7 +1,5 @@
 """Acceptance tests for service discovery and membership on simulated clusters."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Acceptance tests for changes to the service catalog on simulated clusters."""
 
-from __future__ import annotations
-
 import random
 from itertools import chain
 

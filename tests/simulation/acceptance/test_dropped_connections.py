@@ -1,7 +1,5 @@
 """A firewall, NAT or proxy silently drops open connections, while new ones still work."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

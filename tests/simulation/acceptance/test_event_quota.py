@@ -1,7 +1,5 @@
 """A topic's quota frees up as its events expire."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos import LimitError

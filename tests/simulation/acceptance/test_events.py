@@ -1,7 +1,5 @@
 """Acceptance tests for durable events on simulated clusters."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

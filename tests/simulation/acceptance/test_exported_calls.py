@@ -1,7 +1,5 @@
 """What a provider does with another cluster's call, and what each side gets to see of it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A call leaves its cluster only if the operator or the caller has chosen that."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass

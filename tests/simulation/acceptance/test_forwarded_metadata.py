@@ -1,7 +1,5 @@
 """An event that inherits the metadata of a retried dead letter is a new event for every group."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos import Event, Service

@@ -1,7 +1,5 @@
 """A node reports its replica as stale until it has caught up, and only then."""
 
-from __future__ import annotations
-
 import pytest
 
 import microos

@@ -1,7 +1,5 @@
 """After an orderly shutdown of all machines, the cluster works without any one of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

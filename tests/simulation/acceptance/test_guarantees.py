@@ -1,7 +1,5 @@
 """The statements in docs/guarantees.md that the tests of the individual packages don't cover."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextvars import copy_context
 from functools import partial

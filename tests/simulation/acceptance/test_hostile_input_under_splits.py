@@ -1,7 +1,5 @@
 """A split means what it says, whatever keys and inputs the callers choose."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

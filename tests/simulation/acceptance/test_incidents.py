@@ -1,7 +1,5 @@
 """The health evaluator finds each incident in time, dates it, and clears it when it ends."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

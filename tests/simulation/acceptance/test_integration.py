@@ -1,7 +1,5 @@
 """Acceptance tests that combine all features on simulated clusters."""
 
-from __future__ import annotations
-
 import random
 from base64 import b64encode
 from collections import Counter

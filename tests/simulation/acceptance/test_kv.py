@@ -1,7 +1,5 @@
 """Acceptance tests for the key-value store on simulated clusters."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Acceptance tests for scans, watches, counters and batch operations in the KV store."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -1,7 +1,5 @@
 """Lifespan hooks that are slow to start or never finish."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

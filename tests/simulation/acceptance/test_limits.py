@@ -1,7 +1,5 @@
 """Acceptance tests for rate limits and load shedding on simulated clusters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

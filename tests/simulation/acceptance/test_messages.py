@@ -1,7 +1,5 @@
 """Acceptance tests for pub/sub messages on simulated clusters."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

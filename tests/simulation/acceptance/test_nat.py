@@ -1,7 +1,5 @@
 """Networks that block UDP, and clients that nobody can dial."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Literal

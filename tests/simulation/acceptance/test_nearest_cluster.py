@@ -1,7 +1,5 @@
 """With failover, calls leave a broken cluster for the nearest one that works, and return."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 

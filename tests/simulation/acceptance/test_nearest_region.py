@@ -1,7 +1,5 @@
 """Calls stay in their region while it works, else go to the nearest that does, and return."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 

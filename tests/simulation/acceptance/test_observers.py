@@ -2,8 +2,6 @@
 log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

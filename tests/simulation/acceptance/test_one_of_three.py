@@ -1,7 +1,5 @@
 """One machine of three may run out of disk space, and `doctor` says when one may be lost."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -3,8 +3,6 @@
 Throughout each scenario, clients write on every node and the network drops messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

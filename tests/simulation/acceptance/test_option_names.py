@@ -1,7 +1,5 @@
 """A keyword that could be either an option or an argument is never taken for one of them."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from inspect import signature
 from typing import Any
@@ -101,7 +99,7 @@ async def test_no_valid_option_becomes_an_argument_when_a_function_gains_its_nam
 async def _is_valid(send: Any, function: Any, options: dict[str, Any]) -> bool:
     try:
         await send(function, **options)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     except microos.MicroosError:
         pass  # There is no such node, for example.

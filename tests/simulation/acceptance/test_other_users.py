@@ -1,7 +1,5 @@
 """A cluster without a secret admits only its own user, and tells others why."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.errors import NoQuorumError

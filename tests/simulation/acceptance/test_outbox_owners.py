@@ -1,7 +1,5 @@
 """Two clusters that serve one database, of which only one may relay its outbox."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import count

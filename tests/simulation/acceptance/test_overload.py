@@ -3,8 +3,6 @@
 The simulator has no CPU to run out of, so latency stands in for the queues of a starved process.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """A provider's own callers come first, and its importers get the capacity that is left."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A cluster recovers from a partition that separates only two of its nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.scenarios.kv import ready

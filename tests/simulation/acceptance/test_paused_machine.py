@@ -1,7 +1,5 @@
 """What `docker pause` or a virtual machine's snapshot does to running tasks."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

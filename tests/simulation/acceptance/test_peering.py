@@ -1,7 +1,5 @@
 """Calls and events cross between independent clusters."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable

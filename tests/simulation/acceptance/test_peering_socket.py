@@ -1,7 +1,5 @@
 """Calls to another cluster share one connection, which is open when they need it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`microos doctor` names the cause of a broken path, and a node notices that it can't be dialed."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 import pytest

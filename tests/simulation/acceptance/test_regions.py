@@ -1,7 +1,5 @@
 """A cluster that spans regions 80 ms apart survives partitions between them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """After a restore, all work goes on, wherever it was when the backup was taken."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A restore happens on all nodes or on none, whatever fails at whichever step."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import product
 from math import inf

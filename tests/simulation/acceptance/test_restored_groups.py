@@ -1,7 +1,5 @@
 """A restore takes the offsets back, but forgets no group and no topic of the deployed code."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pytest

@@ -1,7 +1,5 @@
 """What expires does so without traffic and across downtime, which abandons nothing."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import pytest

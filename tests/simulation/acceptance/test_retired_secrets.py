@@ -1,7 +1,5 @@
 """Acceptance tests for retiring a cluster secret."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.settings import Settings

@@ -1,7 +1,5 @@
 """Nodes that keep running while the voters' disks are rolled back to a volume snapshot."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Acceptance tests for the router on simulated clusters."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from random import Random

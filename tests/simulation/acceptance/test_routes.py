@@ -1,7 +1,5 @@
 """Acceptance tests for traffic splits, zones, failure reports and labels on simulated clusters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 

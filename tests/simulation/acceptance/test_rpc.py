@@ -1,7 +1,5 @@
 """Acceptance tests for RPC on simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any

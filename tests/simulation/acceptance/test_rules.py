@@ -1,7 +1,5 @@
 """Acceptance tests for data access policies on simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass

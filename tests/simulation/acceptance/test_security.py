@@ -1,7 +1,5 @@
 """Acceptance tests for cluster labels, keys and encryption."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

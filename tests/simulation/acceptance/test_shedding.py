@@ -1,7 +1,5 @@
 """Services shed the calls that they can't finish in time, with default settings."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes behind a slow link converge while writes continue, or say why they can't."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """`doctor` blames CPU starvation on the CPU, and the cluster recovers soon after it ends."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

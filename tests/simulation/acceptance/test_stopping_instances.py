@@ -1,7 +1,5 @@
 """An instance that stops gracefully leaves no call uncertain, however quickly it exits."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

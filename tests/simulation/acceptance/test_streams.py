@@ -1,7 +1,5 @@
 """Acceptance tests for streaming RPC on simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 

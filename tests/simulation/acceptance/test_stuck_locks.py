@@ -1,7 +1,5 @@
 """Finding a stuck lock and forcing its release, on simulated clusters."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """A subscription is in effect as soon as its block has been entered."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from itertools import permutations
 

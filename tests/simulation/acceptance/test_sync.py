@@ -1,7 +1,5 @@
 """Acceptance tests for distributed locks and the underlying Raft group on simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Background tasks under crashes, partitions, full quotas and changed code."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Registered HTTP services receive events through ordinary consumer groups."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

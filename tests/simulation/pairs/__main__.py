@@ -1,7 +1,5 @@
 """Runs one case, and prints all of its problems, even the known ones: `make pairs CASE=...`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from functools import partial

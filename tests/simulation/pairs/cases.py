@@ -1,7 +1,5 @@
 """Takes the shop through some circumstances, and chooses those of each case."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import ExitStack

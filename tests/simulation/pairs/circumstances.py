@@ -7,8 +7,6 @@ Add one here for each feature that changes how the others behave. If it loses so
 visitor's request, it has to declare that, and `Loss` lists all that a user would accept.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterator

@@ -4,8 +4,6 @@ Circumstances overlap, so none of them can assume that a machine is running. The
 instead, and it starts again once the last hold has gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The judge notices each kind of damage that it is there for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

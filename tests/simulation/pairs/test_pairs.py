@@ -1,7 +1,5 @@
 """The shop under every pair of circumstances."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache, partial
 from itertools import combinations

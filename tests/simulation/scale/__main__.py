@@ -10,8 +10,6 @@ The table is saved to `benchmarks/results/` and its chart to `docs/images/`. The
 identical on every machine. A run takes about 15 minutes, and 5,000 nodes need 4 GB of memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 from pathlib import Path

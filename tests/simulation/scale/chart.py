@@ -1,7 +1,5 @@
 """Formats the results of `make scale` as a table, and as a chart for the documentation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.simulation.scale.gossip import GossipResults

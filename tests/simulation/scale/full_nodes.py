@@ -5,8 +5,6 @@ dropped, and a tenth of the cluster is partitioned off. In the end all nodes mus
 acknowledged write may be lost.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import count

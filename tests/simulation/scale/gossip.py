@@ -4,8 +4,6 @@ All nodes start with the same member table, because joining 5,000 of them would 
 that never change are shared between the tables, which would otherwise take 25 GB.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from copy import copy

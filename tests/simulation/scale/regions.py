@@ -1,7 +1,5 @@
 """Measures operation latency in a cluster that spans two regions 80 ms apart."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import microos

@@ -1,7 +1,5 @@
 """Runs a small version of `make scale`, and checks the saved results of the full one."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

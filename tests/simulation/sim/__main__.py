@@ -10,8 +10,6 @@ The exit code identifies the kind of failure: 0 passed, 2 usage error, 10 safety
 itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -1,7 +1,5 @@
 """A small simulation of echo servers under packet loss, pauses and crashes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import trio

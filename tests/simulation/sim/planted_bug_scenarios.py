@@ -4,8 +4,6 @@
 otherwise patch the modules imported here.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import random
 

@@ -17,8 +17,6 @@ seed therefore costs time, and the search gives up after `TRIES` seeds or `CPU_L
 first command above prints the seed to remember instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import importlib.abc

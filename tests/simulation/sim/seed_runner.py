@@ -5,8 +5,6 @@ An interrupted range resumes where it stopped. For that, each verdict is one lin
 `microos/`. Seeds with a verdict are skipped. After any change to the code, all seeds run again.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal
@@ -91,7 +89,7 @@ def run_for(minutes: float, first_seed: int, nodes: int | None, seconds: int, la
     return _summary(done, nodes, seconds, layer)
 
 
-def _run(jobs: Iterable[Job], workers: int) -> Generator[Verdict, None, None]:
+def _run(jobs: Iterable[Job], workers: int) -> Generator[Verdict]:
     if workers <= 1:
         yield from map(_run_job, jobs)
         return

@@ -1,7 +1,5 @@
 """No command may crash a state machine, since it would crash every node on every restart."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the linearizability checker with known histories and against an exhaustive search."""
 
-from __future__ import annotations
-
 from itertools import permutations, product
 from math import inf
 

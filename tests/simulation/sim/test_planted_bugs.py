@@ -1,7 +1,5 @@
 """The right checker must find every planted bug, and the unmodified code must pass."""
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 import sys

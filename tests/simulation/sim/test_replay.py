@@ -1,7 +1,5 @@
 """The same seed must give the same trace in every process."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Runs seeded simulations of each layer, and tests replay, plan files and the command line."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

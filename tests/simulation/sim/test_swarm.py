@@ -1,7 +1,5 @@
 """Tests the configurations and fault plans that are drawn from seeds."""
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 

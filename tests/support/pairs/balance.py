@@ -1,7 +1,5 @@
 """Compares what the customers and the handlers were told with what the shop has stored."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Like the soak test's bookkeeper, the customers write down each request and its o
 nothing else. A request's ID, such as `eu-ann-17`, names the site and the user that it belongs to.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A known defect spoils every case with certain circumstances. Marking all of thos
 failures would hide whatever else goes wrong in them, so a defect only excuses its own symptoms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

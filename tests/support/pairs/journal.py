@@ -5,8 +5,6 @@ writes of tasks and event handlers. With the journal, the judge can hold each of
 outcome. It is no part of the shop, which never reads it, and no circumstance damages it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The judge uses the public API, from processes of its own. It knows the shop and 
 books, but not what has happened to the cluster, so it must never get a rule for one circumstance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

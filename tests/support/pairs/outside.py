@@ -1,7 +1,5 @@
 """What the shop depends on, and what its releases share."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Reads what the shop has stored, and what a backup holds of that."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

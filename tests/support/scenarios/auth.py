@@ -1,7 +1,5 @@
 """Accounts, logins and protected services in a simulated cluster."""
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """A cluster with limits low enough to overload it quickly."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Handlers and callers for the tests of RPC and routing."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import trio

@@ -1,7 +1,5 @@
 """Customers who check out in `examples/shop`, and a new release of its checkout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts clients, and waits until they follow the cluster."""
 
-from __future__ import annotations
-
 import microos
 from tests.support.simulator.scenario import Cluster
 

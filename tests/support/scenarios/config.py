@@ -1,7 +1,5 @@
 """Follows a config value as it changes."""
 
-from __future__ import annotations
-
 from microos.config import ConfigItem
 from tests.support.simulator.scenario import Cluster
 

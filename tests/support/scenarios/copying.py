@@ -1,7 +1,5 @@
 """What the tests of copying events between clusters share."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Waits for a database to be announced."""
 
-from __future__ import annotations
-
 from tests.support.simulator.scenario import Cluster
 
 

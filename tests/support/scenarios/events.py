@@ -1,7 +1,5 @@
 """Consumer groups that record which durable events they have handled."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

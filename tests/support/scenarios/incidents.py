@@ -1,7 +1,5 @@
 """A shop under load, in which tests cause incidents."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Forms a cluster with a secret, one machine at a time. Run it with `first=0`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from microos.settings import Settings

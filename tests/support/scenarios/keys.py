@@ -1,7 +1,5 @@
 """Cluster secrets, and the IDs of the keys that sign tokens."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 from microos import Node

@@ -1,7 +1,5 @@
 """Fills the buckets of a simulated cluster, and finds the owners of their keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio
@@ -82,7 +80,7 @@ async def delete_with_retries(cluster: Cluster, things: Bucket[int], key: str) -
     while True:
         try:
             await things.delete(key, timeout=2.0)
-        except (NoQuorumError, UncertainError):
+        except NoQuorumError, UncertainError:
             await cluster.sleep(0.1)
         else:
             return

@@ -1,7 +1,5 @@
 """Puts load on a service that has rate limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio
@@ -39,7 +37,7 @@ class Load:
             await self._cluster[caller].call(USE, timeout=self._timeout)
         except OverloadedError as error:
             self.rejected.append(error)
-        except (UnavailableError, UncertainError):
+        except UnavailableError, UncertainError:
             pass
         else:
             self.responses.append(self._cluster.now)

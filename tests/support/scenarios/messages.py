@@ -1,7 +1,5 @@
 """Subscribers that record the messages that they receive."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Steps that the scenarios about NAT and blocked UDP share."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts a cluster whose nodes all belong to one Unix user."""
 
-from __future__ import annotations
-
 from tests.support.simulator.scenario import Cluster
 
 

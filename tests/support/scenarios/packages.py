@@ -6,8 +6,6 @@ await check.all()
 assert not any(check.errors.values())
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs scenarios under data access policies."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

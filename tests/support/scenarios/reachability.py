@@ -1,7 +1,5 @@
 """Clusters with broken paths, and the findings about them."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Any
 

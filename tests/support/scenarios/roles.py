@@ -1,7 +1,5 @@
 """Starts a simulated cluster in which one node has a given role."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from microos import Settings

@@ -1,7 +1,5 @@
 """Starts a service that has an account, under an enforced policy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

@@ -1,7 +1,5 @@
 """A cluster that keeps writing while one node is behind a slow link."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A service with streaming endpoints."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A lock holder that hangs, and its eviction."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import Any

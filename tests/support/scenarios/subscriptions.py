@@ -1,7 +1,5 @@
 """Checks that a new subscription receives every message."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from microos import Node

@@ -1,7 +1,5 @@
 """A service with a background task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

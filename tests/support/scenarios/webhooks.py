@@ -1,7 +1,5 @@
 """Registers simulated HTTP servers for events."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from typing import Any

@@ -7,8 +7,6 @@ run_cluster(scenario, services=work, middleware=[work.middleware])
 machine, id = await cluster[0].call(ONCE, id)
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs Chromium for the tests of the web console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -8,8 +8,6 @@ instead, which provides the URL of a server shared by the whole test run. Redis 
 password and persist every write, so they can hold durable buckets.
 """
 
-from __future__ import annotations
-
 import getpass
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Real telemetry collectors on loopback: Zipkin and Telegraf."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -8,8 +8,6 @@ instead, which provides the URL of a server shared by the whole test run.
 `tests/support/servers/fetch` downloads the executables.
 """
 
-from __future__ import annotations
-
 import getpass
 import json
 import os

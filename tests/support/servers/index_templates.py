@@ -1,7 +1,5 @@
 """An index template that suits logs, and would break every guarantee of a table."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from urllib.request import Request

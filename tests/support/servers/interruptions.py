@@ -1,7 +1,5 @@
 """Interrupts a connection through a `TcpProxy` at a chosen message of its protocol."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

@@ -5,8 +5,6 @@ that the whole test run shares. The `kafka_server` fixture provides that broker.
 `running_secure_kafka` runs three brokers that require TLS and SCRAM.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

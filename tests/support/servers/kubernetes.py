@@ -1,7 +1,5 @@
 """Runs a Kubernetes control plane on loopback. It has no kubelet, so its pods stay pending."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """Locates the server executables that the script `fetch` downloads into build/servers."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sysconfig

@@ -1,7 +1,5 @@
 """A proxy that makes several Redis servers look like one."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator, Sequence

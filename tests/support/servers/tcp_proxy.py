@@ -1,7 +1,5 @@
 """A TCP proxy in front of a real server, which stands in for a load balancer or a DNS name."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import suppress

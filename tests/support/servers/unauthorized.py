@@ -1,7 +1,5 @@
 """Stands in for the authentication that our builds of Elasticsearch, OpenSearch and Zipkin lack."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -9,8 +9,6 @@
 The node reaches it through the same `Adapter` interface as the real front ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import cached_property
 from typing import Any, Literal

@@ -7,8 +7,6 @@ times out. When a process exits, its connections are reset, unless the machine i
 case the peer only finds out later. Each side detects a lost connection independently.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Protocol

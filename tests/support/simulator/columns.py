@@ -4,8 +4,6 @@
 12.340171 00018233 n3   b2   raft     BecameLeader(term=7)
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from microos.testing._sim.simulation import Simulation

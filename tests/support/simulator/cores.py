@@ -4,8 +4,6 @@ With no trio tasks or sockets, this layer is 10 to 50 times faster than full nod
 explore deep protocol states and large groups. Races between tasks are left to the `node` layer.
 """
 
-from __future__ import annotations
-
 import gc
 import traceback
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The public decorator for simulated tests, with the seed of the running test."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any

@@ -1,7 +1,5 @@
 """Faults that tests inject into a simulated disk."""
 
-from __future__ import annotations
-
 from random import Random
 
 from microos._kernel.storage.memory import MemoryDisk, _WriteOp

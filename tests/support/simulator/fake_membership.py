@@ -5,8 +5,6 @@ then `dead`, and a restart is detected at the next check. Until the quiet tail, 
 occasionally reported `dead`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from microos._base.types import BootId, Incarnation

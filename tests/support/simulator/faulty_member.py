@@ -9,8 +9,6 @@ rely on every member, as `docs/operations/security.md` explains, so this member 
 - acknowledges a KV request that it has not carried out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any

@@ -4,8 +4,6 @@ Field values are derived from type annotations. Numbers are either close to ones
 receiver, or extreme. The messages therefore get past the decoder and exercise the code behind it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from math import inf, nan

@@ -6,8 +6,6 @@ refused if the process has exited, and time out if the machine is down, the netw
 or the process is paused.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """A process's clock and timers on the simulator's event heap, without trio."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -6,8 +6,6 @@ coroutine once it has elapsed. This exercises the production recovery and write 
 possible between any two operations, at a tenth of the cost of trio.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any
@@ -23,7 +21,7 @@ class Delay:
     def __init__(self, ns: int) -> None:
         self._ns = ns
 
-    def __await__(self) -> Generator[int, None, None]:
+    def __await__(self) -> Generator[int]:
         yield self._ns
 
 

@@ -1,7 +1,5 @@
 """A machine in the `cores` layer, with a clock and a disk that outlive its processes."""
 
-from __future__ import annotations
-
 import traceback
 from random import Random
 from typing import Protocol, cast

@@ -1,7 +1,5 @@
 """An HTTP server on a simulated cluster's network, which stands for a service without microos."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

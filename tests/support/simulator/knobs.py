@@ -6,8 +6,6 @@ therefore randomized half of the time. `tests/simulation/sim/test_swarm.py` list
 the reason for each.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

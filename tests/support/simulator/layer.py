@@ -1,7 +1,5 @@
 """The base class of the simulation layers: a cluster of machines subjected to a fault plan."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ coroutines and transfers snapshots. The checker observes every effect that the c
 entry that the state machines apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 

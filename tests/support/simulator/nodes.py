@@ -7,8 +7,6 @@ In some runs, several machines are processes of one host: they share its address
 The first of them runs the host's agents, unless it is alone and so keeps the member in-process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial

@@ -11,8 +11,6 @@ A `FullShutdown` stops every node gracefully. No in-memory key may be lost and n
 return, even while any one member is still off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Protocol

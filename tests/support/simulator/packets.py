@@ -1,7 +1,5 @@
 """What an eavesdropper sees on the simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -4,8 +4,6 @@ The file records every drawn value and every injected fault, including triggered
 reproduces the run after the code that draws the values has changed.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -170,6 +168,6 @@ def _commit() -> str:
         done = subprocess.run(
             ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=True
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
     return done.stdout.strip()

@@ -6,8 +6,6 @@ and the others reuse it. `tests/unit/ring` and the `node` layer share nothing, s
 that the same commands produce the same state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from unittest.mock import patch

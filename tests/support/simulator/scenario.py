@@ -1,7 +1,5 @@
 """Runs a scripted scenario on a simulated cluster, checking protocol invariants throughout."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import product

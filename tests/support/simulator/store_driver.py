@@ -7,8 +7,6 @@ event heap.
     views (late, wrong) ─▶ MembersUp ─────────┘ └ report ─▶ leader: Planner ─▶ command ─▶ log
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import cast

@@ -1,7 +1,5 @@
 """The `streams` layer: full nodes with a streaming and pub/sub workload and no KV store."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from microos._node.node import Node

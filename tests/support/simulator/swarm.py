@@ -6,8 +6,6 @@ bugs than a run with every fault enabled. `Config` and the plan record every dra
 reproduce the run even after this module has changed.
 """
 
-from __future__ import annotations
-
 from math import ceil
 from random import Random
 

@@ -1,7 +1,5 @@
 """Changes what users can't configure: preset-only settings and built-in limits."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

@@ -14,8 +14,6 @@ The exit status is the verdict:
     3   only liveness was violated: something was slow, exited or didn't recover
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

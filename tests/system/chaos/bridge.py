@@ -7,8 +7,6 @@
 Use it only inside the namespaces of `isolation.py`.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

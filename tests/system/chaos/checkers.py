@@ -27,8 +27,6 @@ A liveness rule says that something happens in time, which a busy machine can al
 | exit | no process exits on its own, and a deployment stops each with exit status 0 |
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from math import inf

@@ -15,8 +15,6 @@ Some KV keys stay in use for the entire run, to detect data loss across many fau
 are few, so that clients conflict often, and change every `PERIOD` to keep their histories short.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial

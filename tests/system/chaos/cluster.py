@@ -5,8 +5,6 @@ time, so a recovery that is merely slow is waited for, and after one that fails,
 no disk is wiped. Otherwise the harness itself would destroy data, and blame microos for it.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager

@@ -9,8 +9,6 @@ An operation's start is read before it is invoked, and its end after it has retu
 can therefore only widen the recorded interval, which makes the safety checks more lenient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from io import RawIOBase

@@ -5,8 +5,6 @@ other processes in the namespace, and their mounts, network namespaces and links
 them. The chaos test becomes that process (`enter`), whereas pytest stays outside (`sandbox`).
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 All of this is created inside the namespaces of `isolation.py` and disappears with them.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

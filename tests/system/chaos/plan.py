@@ -28,8 +28,6 @@ round starts only once all replicas are restored. An outage empties them. Deploy
 any data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """The service that every worker hosts. Its functions record each invocation in the history."""
 
-from __future__ import annotations
-
 import os
 import time
 from functools import cache

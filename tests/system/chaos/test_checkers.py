@@ -1,7 +1,5 @@
 """Each checker must detect its violation, and accept the same history once it is corrected."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 from typing import Any

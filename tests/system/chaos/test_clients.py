@@ -1,7 +1,5 @@
 """Runs the workload on one node without faults, because CI doesn't run `make chaos`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the harness never destroys data that a failed recovery has left at risk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from unittest.mock import Mock, create_autospec

@@ -1,7 +1,5 @@
 """Tests that the fault plan stays within the guarantees."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

@@ -15,8 +15,6 @@ input is a `Request`, which is answered with a `Response` on standard output:
     tasks         wait for the results of tasks, and record them
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

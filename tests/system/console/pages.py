@@ -1,7 +1,5 @@
 """Opens the pages of the web console in a browser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

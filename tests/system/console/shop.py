@@ -5,8 +5,6 @@
 Some of its data attempts HTML injection or contains control characters.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ All tests share one cluster and one browser. With `--scale 2`, the cluster has n
 page is checked in both themes at each size.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The console never alters a value, and releases only the lease that it showed."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """A registered HTTP service appears on its own page, on the map and in traces."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

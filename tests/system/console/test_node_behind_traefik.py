@@ -1,7 +1,5 @@
 """The shop's service in Node, behind a real Traefik and called from Python, as things break."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """A failing health check and a service that is down, in the console."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

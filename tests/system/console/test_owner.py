@@ -1,7 +1,5 @@
 """The owner of an embedded application retries a task in the console, without an account."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

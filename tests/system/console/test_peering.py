@@ -1,7 +1,5 @@
 """A peering on the console's map and service pages."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The console's login through a real OpenID provider, in a browser."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -5,8 +5,6 @@ the given environment. Its root directory is read-only, and contains the system'
 the deployment guide installs in place of an image, and its volumes.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

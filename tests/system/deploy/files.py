@@ -1,7 +1,5 @@
 """Reads `deploy/` and the deployment guide's snippets, with the real tools where possible."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

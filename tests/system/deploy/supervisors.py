@@ -4,8 +4,6 @@ Each also interprets the `docker`, `helm` or `kubectl` commands of the quorum re
 fails on any other command. The real tools render the files, with the runbook's own options.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

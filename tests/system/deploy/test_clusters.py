@@ -4,8 +4,6 @@ These tests stand in for Docker, the kubelet and systemd (see `containers.py` an
 but every command, variable, user, volume and health command comes from the files.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Checks the files in `deploy/` with their own tools. `test_clusters.py` runs them."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -3,8 +3,6 @@
 A workload that violates the policy only gets a warning, so each test waits for its pods to exist.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -6,8 +6,6 @@
 In both, a, b and c serve HTTP. All monitoring thresholds have their default values.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

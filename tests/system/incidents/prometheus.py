@@ -1,7 +1,5 @@
 """Runs a real Prometheus with the configuration and the alerting rules in `deploy/`."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -10,8 +10,6 @@ Even without faults, the shop does what a naive monitor would mistake for troubl
 orders, sheds calls that are then retried, contends for a lock, and holds leadership indefinitely.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

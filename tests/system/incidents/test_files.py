@@ -1,7 +1,5 @@
 """The files in `deploy/`, checked in isolation. `test_incidents.py` runs them on real processes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -6,8 +6,6 @@ within 30 seconds on an idle machine. To save screenshots, set `SCREENSHOTS` to 
 `--scale 2`, the tests are repeated with daemons and clients.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Puts `worker.py` through its faults. It runs in namespaces of its own, which end with it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

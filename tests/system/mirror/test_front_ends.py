@@ -1,7 +1,5 @@
 """A read in place needs no I/O, but must still behave like an operation that does."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

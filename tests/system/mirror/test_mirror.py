@@ -1,7 +1,5 @@
 """Real workers read their agent's keys in place, and those outlive a killed container."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The keys that the previous release has saved on one machine are restored."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A worker that reads and writes a few keys from two threads, and records what it does."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

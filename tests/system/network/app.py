@@ -7,8 +7,6 @@ of `Commands` and its arguments, and is followed by a line of output with a `res
 At the end of the input, the node shuts down gracefully.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

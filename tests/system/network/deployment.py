@@ -8,8 +8,6 @@ Nodes use the default timeouts, and only the settings that `docs/operations/netw
 describes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -9,8 +9,6 @@ and files are never changed. Each nftables rule that drops packets counts them, 
 prove that its fault took effect.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

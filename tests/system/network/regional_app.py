@@ -1,7 +1,5 @@
 """Like `app.py`, but with calls and tasks that return the region in which they ran."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -4,8 +4,6 @@ Each service is a client on a host of its own, and `payment` has its own environ
 run in the cluster's only member.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack

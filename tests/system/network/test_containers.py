@@ -1,7 +1,5 @@
 """A Django site whose server, task worker and commands share nothing but a volume."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

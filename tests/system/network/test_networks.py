@@ -3,8 +3,6 @@
 Each scenario runs in a sample of the topologies, and in all of them with `--scale 2`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each region is one host, whose firewall only opens the port at which HAProxy end
 a price of its own, so an order shows which region's `stock` has served it.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -4,8 +4,6 @@ Each region has a daemon, a server and a caller. They are in three zones, so tha
 can keep the work together.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

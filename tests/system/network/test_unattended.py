@@ -4,8 +4,6 @@ The machines and the load balancer are set up as `docs/operations/deployment.md`
 with `-s` to see how long requests failed after each fault.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -8,8 +8,6 @@
 Many kernels for containers lack netem, so the packets wait in a process, behind a TUN device.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

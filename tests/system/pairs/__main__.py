@@ -5,8 +5,6 @@
 The log of the site's processes stays in `build/pairs`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Takes the shop through some circumstances on real processes, and chooses those of each case."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Callable, Collection, Iterable, Sequence

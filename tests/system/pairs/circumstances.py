@@ -4,8 +4,6 @@ Only add here what the simulator can't bring about. An event happens while custo
 during another one. If it loses something, it has to declare that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@ An example's events start in the order in which it lists them. Prefer a case of 
 which then takes no extra time.
 """
 
-from __future__ import annotations
-
 from tests.support.pairs.defects import Defect
 
 DEFECTS: tuple[Defect, ...] = ()

@@ -1,7 +1,5 @@
 """One machine that runs the shop under a web server, with the controls that an operator has."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

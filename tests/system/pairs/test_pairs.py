@@ -1,7 +1,5 @@
 """The shop survives each pair of circumstances on real processes."""
 
-from __future__ import annotations
-
 import faulthandler
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Turns a Celery site into a Django project."""
 
-from __future__ import annotations
-
 from tests.support.celery_sites import Site
 from tests.support.environments import environment_with
 

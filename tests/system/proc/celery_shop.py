@@ -1,7 +1,5 @@
 """An ordinary Celery application, which knows nothing of microos. It keeps a journal of events."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

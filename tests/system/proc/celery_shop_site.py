@@ -1,7 +1,5 @@
 """Runs the application in `celery_shop.py`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures for clusters of real processes, whose logs are attached to failure reports."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from pathlib import Path
 

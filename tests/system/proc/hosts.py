@@ -1,7 +1,5 @@
 """A Django site, and the command that serves it under each host."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A machine whose web workers share a data directory."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

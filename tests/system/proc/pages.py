@@ -14,8 +14,6 @@ Pages that install the same packages share this process, because starting one pe
 longer than the code itself.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """A project in which tests start `microos run` and `microos dev`."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Follows a page as its reader would: edits its files, and runs its commands in one shell."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -6,8 +6,6 @@ Each input line is a JSON array whose first element names the operation, and get
 response. The node leaves the cluster at EOF.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Coroutine, Iterable

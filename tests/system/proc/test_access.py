@@ -1,7 +1,5 @@
 """Access control on a real node: the scope of each admin operation, and the related commands."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable, Iterator

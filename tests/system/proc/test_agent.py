@@ -1,7 +1,5 @@
 """Under every host, keys and `def` tasks outlive the workers, and the agent needs no attention."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """An agent outlasts its installation, and no exception in it costs the in-memory keys."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A service and a web application in each framework, as clients under an enforced policy."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Accounts and tokens keep working on real nodes when the leader is killed."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A node that can't start must print one clear line, and a running node must survive all of these.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

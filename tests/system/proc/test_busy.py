@@ -1,7 +1,5 @@
 """Calls survive a callee that holds the GIL or is suspended. The callee runs this module too."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """What an account can make a Celery worker do, and what it gets to see of a task."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

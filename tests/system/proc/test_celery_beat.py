@@ -1,7 +1,5 @@
 """A Celery application's own scheduler runs on one worker at a time, and sends each tick once."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

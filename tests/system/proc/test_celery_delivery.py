@@ -1,7 +1,5 @@
 """A task runs again only where Celery would run it again. The first tests ask Celery itself."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What decides whether a Celery task runs is as durable as the task, and results give way."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

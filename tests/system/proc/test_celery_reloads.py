@@ -1,7 +1,5 @@
 """A reload moves Celery's tasks and schedule to the new release, and interrupts no task."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Celery's settings take effect in a real worker, whose log has no arguments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import closing

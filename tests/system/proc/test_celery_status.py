@@ -1,7 +1,5 @@
 """What a Celery application's status pages and probes see, compared with Celery's own worker."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A stop waits for running Celery tasks, and loses no key if it is cut short."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

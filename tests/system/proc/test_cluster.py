@@ -3,8 +3,6 @@
 These tests repeat some of the simulated acceptance tests with real sockets and files.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Three real daemons keep their in-memory keys when SIGTERM stops them all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs the `microos` commands for RPC, the KV store and the ring against real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Processes that start while a config source is broken run with its last good values."""
 
-from __future__ import annotations
-
 import os
 import signal
 import stat

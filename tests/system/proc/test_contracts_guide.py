@@ -1,7 +1,5 @@
 """Follows docs/guides/contracts.md, with an environment for each of its two projects."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the CLI conventions that require a real cluster."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Runs the demo, `examples/cluster.py`, which must never leave processes behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Real workers that share a data directory and stop together keep their in-memory buckets."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

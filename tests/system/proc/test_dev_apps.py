@@ -1,7 +1,5 @@
 """How `microos dev` serves web applications."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs `microos event` against a real node and a durable subscriber in another process."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

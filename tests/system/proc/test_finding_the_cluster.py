@@ -1,7 +1,5 @@
 """Servers, clients, scripts and commands find their cluster by one rule, and tests stay out."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

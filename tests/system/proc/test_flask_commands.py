@@ -1,7 +1,5 @@
 """A `flask` command leaves the site's work alone."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

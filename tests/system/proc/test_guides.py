@@ -1,7 +1,5 @@
 """Runs the scripts and commands in the guides against real servers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

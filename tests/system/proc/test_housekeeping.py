@@ -3,8 +3,6 @@
 `tests/api/examples/test_django_housekeeping.py` combines them under load.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

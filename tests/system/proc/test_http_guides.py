@@ -1,7 +1,5 @@
 """Runs the code and the commands in docs/guides/http.md and docs/guides/other-languages.md."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Follows docs/guides/http-services.md, with Node and a real Traefik."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

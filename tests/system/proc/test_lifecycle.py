@@ -1,7 +1,5 @@
 """Every kind of host reacts to its node's fate, and its health endpoints describe the machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

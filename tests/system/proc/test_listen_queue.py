@@ -4,8 +4,6 @@ The site has one worker, which `/block` keeps busy while the test fills the list
 only let requests grow old enough, so a slow machine changes nothing.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import time

@@ -1,7 +1,5 @@
 """Runs the recovery procedures in docs/runbooks on real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

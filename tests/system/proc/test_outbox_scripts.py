@@ -1,7 +1,5 @@
 """Which processes without services relay an outbox. Inside a test run, they all would."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

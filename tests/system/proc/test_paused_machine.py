@@ -1,7 +1,5 @@
 """Tasks in every kind of host outlast a pause of all processes, as by `docker pause`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

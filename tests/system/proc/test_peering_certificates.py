@@ -1,7 +1,5 @@
 """Changes a provider's certificate authority as docs/guides/peering.md says, with real TLS."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

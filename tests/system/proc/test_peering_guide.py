@@ -1,7 +1,5 @@
 """Follows docs/guides/peering.md, with two clusters of real processes."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Calls cross to another cluster through real proxies and web servers."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Resolves incidents on a real node with the commands that the runbooks recommend."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

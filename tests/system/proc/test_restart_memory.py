@@ -1,7 +1,5 @@
 """A memory limit that was enough to run a member is enough to restart it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

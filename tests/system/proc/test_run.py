@@ -1,7 +1,5 @@
 """`microos run` and `microos dev` as real processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

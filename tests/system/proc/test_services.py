@@ -3,8 +3,6 @@
 These tests repeat some of the simulated acceptance tests with real sockets and files.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

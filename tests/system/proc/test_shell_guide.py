@@ -1,7 +1,5 @@
 """Runs the commands of the shell guide and checks their results."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """How real processes exit when their handover can't finish, in every front end."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What a client loads, and in which thread. `benchmarks/import_and_idle.py` measures the cost."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

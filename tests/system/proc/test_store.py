@@ -1,7 +1,5 @@
 """The KV store on real nodes while nodes join, leave and get killed."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

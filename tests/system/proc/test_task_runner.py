@@ -1,7 +1,5 @@
 """The `def` tasks of a web server, which belong to the machine rather than to a worker."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

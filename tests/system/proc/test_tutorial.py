@@ -1,7 +1,5 @@
 """Follows docs/tutorial.md: checks its excerpts, writes its files and runs its commands."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ Two programs are imitated: `systemctl` starts and stops the processes, and `pip`
 through which they import microos. The application has no secret, and the daemons have one.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Runs the guides to WebSockets, server-sent events and Channels with real servers and clients."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack

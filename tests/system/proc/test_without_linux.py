@@ -1,7 +1,5 @@
 """Real processes that lack what macOS lacks; see `tests/support/without_linux/sitecustomize.py`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Several workers of one application form one cluster, and nothing else joins it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

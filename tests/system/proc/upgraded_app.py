@@ -3,8 +3,6 @@
 python -c "import upgraded_app; upgraded_app.store()"
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import microos

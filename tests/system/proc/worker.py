@@ -15,8 +15,6 @@ Importing optional dependencies is blocked in this process, so the tests also pr
 works without them.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -9,8 +9,6 @@ Each server is a uvicorn with a data directory, an agent and a task runner. Its 
 `docs/internals/soak-test.md` explains the method, and where the results go.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

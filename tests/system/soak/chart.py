@@ -1,7 +1,5 @@
 """Plots the measures of a soak test over time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import ceil, floor, isnan, log10
 

@@ -1,7 +1,5 @@
 """The shop's processes: three uvicorn servers, whose agents form the cluster, and a canary."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

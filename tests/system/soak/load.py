@@ -1,7 +1,5 @@
 """The customers, who send HTTP requests, and the bookkeeper, who checks what became of them."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

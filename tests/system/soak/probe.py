@@ -1,7 +1,5 @@
 """Measures live memory, which only a process itself can tell from what its allocators keep."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import os

@@ -1,7 +1,5 @@
 """The records that a soak test appends to its samples file, one JSON object per line."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs the load, the faults and the measurements concurrently."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """The soak test's verdict passes a healthy run, and fails each kind of unhealthy one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace

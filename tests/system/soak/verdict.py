@@ -11,8 +11,6 @@ The other measures compare two windows: the five minutes before that period, and
 Each sees every fault once. `docs/internals/soak-test.md` gives the reasons for the limits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations

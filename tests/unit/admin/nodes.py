@@ -1,7 +1,5 @@
 """A fake node without a cluster, for CLI tests."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping
@@ -448,7 +446,7 @@ class FakeNode:
     ) -> AsyncIterator[AsyncIterator[Message[Any]]]:
         """Receive one message with bytes and a time."""
 
-        async def messages() -> AsyncGenerator[Message[Any], None]:
+        async def messages() -> AsyncGenerator[Message[Any]]:
             yield Message(patterns[0], {1: b"x", "when": datetime(2026, 1, 1, tzinfo=UTC)})
             await trio.sleep_forever()
 

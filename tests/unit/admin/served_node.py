@@ -1,7 +1,5 @@
 """A fake node behind a real control socket server."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar

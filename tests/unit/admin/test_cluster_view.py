@@ -1,7 +1,5 @@
 """Admin requests share the traffic reports that they collect from the cluster."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Editing a config document as JSON changes only what was edited."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, date, datetime
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Where the stream of `logs.tail` starts."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import aclosing
 from types import SimpleNamespace

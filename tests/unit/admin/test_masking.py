@@ -1,7 +1,5 @@
 """Operators see masks for the secrets in events, buckets and tables. Applications don't."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The admin operations for calls, the KV store and the ring, on a simulated network."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

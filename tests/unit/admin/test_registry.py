@@ -1,7 +1,5 @@
 """One declaration provides an admin operation's validation, socket endpoint, command and schema."""
 
-from __future__ import annotations
-
 import pkgutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The scopes that admin operations need."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

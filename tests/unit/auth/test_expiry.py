@@ -1,7 +1,5 @@
 """What has expired leaves the state although nobody uses an account."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._node.internals import features_of

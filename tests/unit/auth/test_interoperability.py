@@ -1,7 +1,5 @@
 """Widely used JWT libraries verify our tokens with nothing but the JWK set."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

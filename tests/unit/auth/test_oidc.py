@@ -1,7 +1,5 @@
 """External tokens: claim mapping, settings, discovery, and the key cache in a simulated cluster."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A node's own access token, when issuing it is slow."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The memory that hashing takes, and the proof with which an operator recovers an account."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

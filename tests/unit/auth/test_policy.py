@@ -1,7 +1,5 @@
 """Policy decisions, checked against a table of cases and a reference model."""
 
-from __future__ import annotations
-
 from contextvars import copy_context
 
 import pytest

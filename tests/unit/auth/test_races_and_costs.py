@@ -1,7 +1,5 @@
 """Races, caches and costs of authentication, which only a node's internals show."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import Any

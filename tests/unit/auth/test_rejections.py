@@ -1,7 +1,5 @@
 """Strangers can cause audit records, but only a few."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.errors import UnauthorizedError

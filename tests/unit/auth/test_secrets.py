@@ -1,7 +1,5 @@
 """Guesses are limited on every route, without letting a stranger lock an account."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial

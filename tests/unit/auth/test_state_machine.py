@@ -1,7 +1,5 @@
 """The account state machine, checked against a reference model with random commands."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

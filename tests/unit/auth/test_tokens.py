@@ -1,7 +1,5 @@
 """Access tokens are valid only if this cluster signed them and they haven't expired."""
 
-from __future__ import annotations
-
 import hmac
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode

@@ -1,7 +1,5 @@
 """Runs the `microos` command from a trio test."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The `microos` command against a fake node: output and exit codes."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Shell completion of names."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any

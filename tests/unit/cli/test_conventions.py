@@ -1,7 +1,5 @@
 """Conventions that every command follows. Most tests here are rules over all commands."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

@@ -1,7 +1,5 @@
 """`microos-node` without a running node: options, invalid settings and logging."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -1,7 +1,5 @@
 """A database served by `microos-node --db` and used by an application and by `microos db`."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

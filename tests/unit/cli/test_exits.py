@@ -1,7 +1,5 @@
 """The CLI's exit codes and error messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._cli.exits import report_error

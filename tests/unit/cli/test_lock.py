@@ -1,7 +1,5 @@
 """A command that runs under a lock receives signals, and is terminated if the node is suspended."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

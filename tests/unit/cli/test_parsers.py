@@ -1,7 +1,5 @@
 """Our parsers of addresses, durations and sizes return what was meant, or raise `ValueError`."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """How `microos run` and `microos dev` report bad input."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import sys

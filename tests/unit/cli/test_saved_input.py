@@ -1,7 +1,5 @@
 """Files, pipes and settings work as people save them, or are refused with the cause."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

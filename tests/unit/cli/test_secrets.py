@@ -1,7 +1,5 @@
 """The cluster secret: from a private file, from MICROOS_SECRET, and from `microos keygen`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

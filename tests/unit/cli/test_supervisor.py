@@ -1,7 +1,5 @@
 """When a process stops or aborts, and the order in which `microos dev` replaces its workers."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

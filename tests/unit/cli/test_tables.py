@@ -1,7 +1,5 @@
 """Table rendering of responses."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

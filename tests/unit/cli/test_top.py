@@ -1,7 +1,5 @@
 """`microos top`: its output and terminal handling."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

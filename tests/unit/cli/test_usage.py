@@ -1,7 +1,5 @@
 """Invalid usage of `microos` exits with code 2, and valid usage works with older nodes."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

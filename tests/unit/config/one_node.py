@@ -1,7 +1,5 @@
 """The config of a single node, without a cluster."""
 
-from __future__ import annotations
-
 from os import urandom
 from random import Random
 from types import SimpleNamespace

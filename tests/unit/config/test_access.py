@@ -1,7 +1,5 @@
 """Who may change a built-in config document."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock, call
 
 import pytest

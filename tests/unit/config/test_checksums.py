@@ -1,7 +1,5 @@
 """What the nodes of a cluster store for config documents."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.scenarios.config import follow

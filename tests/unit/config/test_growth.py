@@ -1,7 +1,5 @@
 """The size of the config state, compared with what it takes on disk."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

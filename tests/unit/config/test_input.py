@@ -1,7 +1,5 @@
 """What people write in files and variables takes effect as they meant it, or is refused by name."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from collections.abc import Callable

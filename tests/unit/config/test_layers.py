@@ -1,7 +1,5 @@
 """Config layers, history, rollback and secrets on a single node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from random import Random

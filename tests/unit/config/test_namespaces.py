@@ -1,7 +1,5 @@
 """Addressing a config namespace from commands, and the spelling `staging:orders`."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys

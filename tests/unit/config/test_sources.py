@@ -1,7 +1,5 @@
 """Config documents from real files and a real HTTP server."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The config state machine: versions, conflicts, limits and the audit chain."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import MagicMock
 

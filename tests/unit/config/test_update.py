@@ -1,7 +1,5 @@
 """Updates of typed config values, on simulated clusters."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Typed config values: everything that `set` accepts round-trips."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from enum import Enum
 from typing import Any, cast

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from importlib.util import module_from_spec, spec_from_file_location

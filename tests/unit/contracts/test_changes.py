@@ -1,7 +1,5 @@
 """What the check says about each kind of change, and the command that prints it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

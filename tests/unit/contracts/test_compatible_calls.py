@@ -3,8 +3,6 @@
 Each call also goes to the caller's own version, which shows what the other one should receive.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
@@ -63,7 +61,7 @@ def compatible_pairs(random: Random, seen: Counter[str]) -> Iterator[Pair]:
         second = versions.changed(random, first)
         try:
             one, other = Provider(f"a{number}", first), Provider(f"b{number}", second)
-        except (SyntaxError, TypeError):  # For example, a required parameter follows a default.
+        except SyntaxError, TypeError:  # For example, a required parameter follows a default.
             seen["invalid"] += 1
             continue
         for old, new in ((one, other), (other, one)):

@@ -1,7 +1,5 @@
 """A fake can't do what the contract rules out for the provider."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Iterator
 from datetime import date

@@ -1,7 +1,5 @@
 """A generated client talks to the real provider, passes type checkers, and runs no foreign code."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

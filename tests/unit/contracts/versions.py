@@ -3,8 +3,6 @@
 This knows nothing about schemas, so it can't share a mistake with the check.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from copy import deepcopy

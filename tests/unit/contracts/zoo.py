@@ -8,13 +8,22 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    TypeAliasType,
+    TypedDict,
+    TypeVar,
+)
 from uuid import UUID, uuid4
 
 import msgspec
 import pydantic
 from pydantic import BaseModel, Field
-from typing_extensions import TypeAliasType
 
 import microos
 
@@ -92,7 +101,7 @@ class Owner(BaseModel):
     full_name: str = Field(validation_alias="full-name", serialization_alias="fullName")
     pets: list[Annotated[Cat | Dog, Field(discriminator="kind")]] = []
     favorite: Cat = Cat(lives=3)
-    friend: "Owner | None" = None
+    friend: Owner | None = None
     password: pydantic.SecretStr = pydantic.SecretStr("hunter2")
     balance: Decimal = Field(Decimal(0), ge=0, decimal_places=2)
     roles: frozenset[str] = frozenset({"a", "b", "c", "d"})
@@ -124,7 +133,7 @@ class Page(BaseModel, Generic[T], extra="allow"):
 
 
 class Tree(msgspec.Struct):
-    children: "list[Tree]"
+    children: list[Tree]
     cat: Cat | None = None
 
 

@@ -1,7 +1,5 @@
 """A node that serves a table, and an administrator's access to its database."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from typing import Any

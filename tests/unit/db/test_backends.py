@@ -3,8 +3,6 @@
 To cover another backend, add a function to `SERVERS` that starts its server and yields the URL.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -1,7 +1,5 @@
 """What Cassandra does differently: Paxos, tombstones, indexes, and a keyspace that is shared."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Filling new columns: searches find every record, without reading the same rows again."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`copy_database` reports success only if it has copied everything."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

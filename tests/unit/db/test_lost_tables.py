@@ -1,7 +1,5 @@
 """A table that is lost or misplaced never reads as empty, nor an outdated one as current."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Cassandra and the search engines: passwords, outages, and searches that Cassandra rejects."""
 
-from __future__ import annotations
-
 import sys
 import time
 from base64 import b64encode

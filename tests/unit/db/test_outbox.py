@@ -1,7 +1,5 @@
 """The outbox in an application's own SQLAlchemy transactions, and moving to another database."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Which cluster relays an application's outbox table, and lookups in unusual collations."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """A table that something else has created again never reads as empty."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Searches through handles whose type has fields that some of the records lack."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import AsyncIterator

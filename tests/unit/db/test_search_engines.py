@@ -1,7 +1,5 @@
 """Search engines whose indexes are shaped by others: templates, operators and applications."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

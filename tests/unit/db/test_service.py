@@ -1,7 +1,5 @@
 """The database service of a node, with real files and threads."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """PostgreSQL and MariaDB on real servers: connections, query plans and outages."""
 
-from __future__ import annotations
-
 import select
 import ssl
 import sys

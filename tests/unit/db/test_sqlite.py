@@ -1,7 +1,5 @@
 """SQLite: index usage and connection counts."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

@@ -1,7 +1,5 @@
 """Record types: which fields are indexed, and which values are rejected."""
 
-from __future__ import annotations
-
 import enum
 import uuid
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What the backends promise about their servers, checked with stand-ins for those servers."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The bounded thread pool for database calls."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

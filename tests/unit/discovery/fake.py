@@ -1,7 +1,5 @@
 """A kernel that only has a member table, to test discovery without a node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Discovery on a fixed member table, without a node."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

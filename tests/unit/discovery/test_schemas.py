@@ -1,7 +1,5 @@
 """Endpoint schemas: announced in a node's record and read on other nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Self-preservation when many members disappear at the same time."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.discovery._self_preservation import RETENTION_MAX, SelfPreservation

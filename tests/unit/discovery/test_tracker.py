@@ -1,7 +1,5 @@
 """Registered HTTP instances, while they, their trackers and the network fail."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

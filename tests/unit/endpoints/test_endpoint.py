@@ -1,7 +1,5 @@
 """Which functions can be endpoints, and how arguments and results are checked."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator

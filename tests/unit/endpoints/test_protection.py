@@ -1,7 +1,5 @@
 """A service's rate limits, without a cluster."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Endpoints declared by their callers."""
 
-from __future__ import annotations
-
 import datetime
 import threading
 from decimal import Decimal

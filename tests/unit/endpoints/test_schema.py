@@ -1,7 +1,5 @@
 """The JSON schema of an endpoint describes its declared types, including recursive ones."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from contextlib import contextmanager

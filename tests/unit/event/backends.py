@@ -1,7 +1,5 @@
 """Opens a member and a client on an event backend."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from inspect import isawaitable

@@ -1,7 +1,5 @@
 """A consumer in the `mailer` group that crashes its process on the first event."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Conformance tests for all event backends: the Raft log and Kafka."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence

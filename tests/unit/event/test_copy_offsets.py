@@ -1,7 +1,5 @@
 """What 0.6 has stored about copying still holds, and losses that aren't expiry are reported too."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Retention spares the events that a group still needs, within that group's share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

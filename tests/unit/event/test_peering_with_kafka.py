@@ -1,7 +1,5 @@
 """A peering says so if either cluster moves its topics to Kafka."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

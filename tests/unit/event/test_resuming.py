@@ -1,7 +1,5 @@
 """A reader that resumes is told if it may have missed events, and otherwise isn't."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Another member takes over a peering's events if its copier is cut off, but not if it is slow."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

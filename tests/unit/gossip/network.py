@@ -6,8 +6,6 @@ times out if the host is down or unreachable. A paused process reads its message
 resumes, and only then wakes its timers.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """What a member says about the file system that holds its directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

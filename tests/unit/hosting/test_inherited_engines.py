@@ -1,7 +1,5 @@
 """A test uses the engines that it names itself, but not those of the application."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

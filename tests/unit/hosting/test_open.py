@@ -1,7 +1,5 @@
 """`microos.open`: invalid arguments, and exceptions that propagate out of the node's block."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any, cast

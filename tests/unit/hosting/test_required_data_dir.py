@@ -1,7 +1,5 @@
 """Tests need no data directory, unless they say that they do."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

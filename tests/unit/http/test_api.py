@@ -1,7 +1,5 @@
 """The HTTP API, served by an application that embeds a node and by `microos-node`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

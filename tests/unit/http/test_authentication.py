@@ -1,7 +1,5 @@
 """Authentication in real FastAPI, Starlette, Flask and Django applications."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import nullcontext

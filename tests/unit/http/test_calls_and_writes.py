@@ -1,7 +1,5 @@
 """Calls and writes over HTTP, served by a node process while the service runs on another node."""
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

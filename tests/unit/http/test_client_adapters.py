@@ -1,7 +1,5 @@
 """HTTP client adapters that resolve services by name, against real servers on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`/metrics/cluster` with real processes, `prometheus_client` and Prometheus."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

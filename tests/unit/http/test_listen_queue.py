@@ -1,7 +1,5 @@
 """A site refuses the excess in its listen queue, but only once visitors give up there."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Iterator

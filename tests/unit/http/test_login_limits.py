@@ -1,7 +1,5 @@
 """An application's own login route is limited per client, although it passes no `address`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """The OAuth authorization server, tested with unmodified third-party clients and with attacks."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

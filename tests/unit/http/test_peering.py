@@ -1,7 +1,5 @@
 """The route through which other clusters' requests reach a node."""
 
-from __future__ import annotations
-
 import threading
 from base64 import b64encode
 from collections.abc import AsyncIterator, Iterator

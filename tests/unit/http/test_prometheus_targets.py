@@ -1,7 +1,5 @@
 """Prometheus finds the announced HTTP services through HTTP service discovery."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The HTTP application, scraped by Prometheus and mounted in a web application."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Web requests are shed under overload, and never because a client or another route is slow."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """What Traefik is told, and who may ask."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

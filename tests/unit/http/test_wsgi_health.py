@@ -1,7 +1,5 @@
 """The health endpoints of a WSGI application report a failed node, instead of failing with it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 

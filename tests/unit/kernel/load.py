@@ -1,7 +1,5 @@
 """Background load and message loss for tests of operational scenarios."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Rolling upgrades: new features are enabled only once all members support them."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """A crash-looping process alongside healthy nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._kernel.storage.memory import MemoryDisk

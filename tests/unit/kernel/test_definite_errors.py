@@ -1,7 +1,5 @@
 """An operation that takes several steps or attempts never denies the effect of an earlier one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """No component of a node retains state about nodes that have left permanently."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import FunctionType, MethodType
 from typing import Any

@@ -1,7 +1,5 @@
 """Complete nodes on small, slow or unreliable disks."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 

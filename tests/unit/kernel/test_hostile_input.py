@@ -1,7 +1,5 @@
 """A node survives well-formed but invalid messages on every channel and endpoint."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The node lifecycle: restarts, snapshots, disk failures, foreign clusters and leaving."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

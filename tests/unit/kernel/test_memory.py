@@ -1,7 +1,5 @@
 """A worker's memory grows neither with its work nor with the siblings that it has outlived."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Each package behaves as docs/guarantees.md specifies during a network partition, and recovers."""
 
-from __future__ import annotations
-
 import re
 from itertools import chain
 from pathlib import Path

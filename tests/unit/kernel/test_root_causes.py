@@ -3,8 +3,6 @@
 Also covers clusters and processes that could be mistaken for each other.
 """
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The behavior that every kind of bucket must have."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from random import Random

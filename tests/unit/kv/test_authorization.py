@@ -1,7 +1,5 @@
 """The policy applies to every operation on a bucket, and to cached results and watches."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Conformance tests for buckets in the cluster. `engines/test_engines.py` reuses them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Buckets on a single-node store that responds synchronously."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Sequence

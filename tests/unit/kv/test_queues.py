@@ -1,7 +1,5 @@
 """Queues of expiring messages in a bucket."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """A scan involves the node's thread once per page, because a busy node is slow to respond."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import Future

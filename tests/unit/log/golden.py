@@ -1,7 +1,5 @@
 """Log records and their expected output."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from decimal import Decimal
 

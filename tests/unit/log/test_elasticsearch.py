@@ -1,7 +1,5 @@
 """A real Elasticsearch server ingests our log lines unchanged."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

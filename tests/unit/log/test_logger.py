@@ -1,7 +1,5 @@
 """`microos.log`: fields, formats and outputs."""
 
-from __future__ import annotations
-
 import contextvars
 import json
 import logging

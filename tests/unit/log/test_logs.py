@@ -1,7 +1,5 @@
 """`node.logs` and `microos logs`, with real processes."""
 
-from __future__ import annotations
-
 import json
 import logging
 import time

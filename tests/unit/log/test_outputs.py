@@ -1,7 +1,5 @@
 """Conformance tests for the standard error and file outputs."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Stand-ins for an OpenTelemetry collector and a statsd daemon."""
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

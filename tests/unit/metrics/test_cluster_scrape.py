@@ -1,7 +1,5 @@
 """What Prometheus sees of a simulated cluster whose processes come and go."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import pairwise
 from random import Random

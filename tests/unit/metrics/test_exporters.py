@@ -1,7 +1,5 @@
 """All metrics exporters report the same totals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """`node.history`: per-node history and cluster-wide aggregates."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections import Counter

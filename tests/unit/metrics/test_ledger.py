@@ -1,7 +1,5 @@
 """The ledger's invariants, with an in-memory bucket in place of the ring."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

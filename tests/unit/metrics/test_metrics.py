@@ -1,7 +1,5 @@
 """`node.metrics` in simulated clusters."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import ceil
 from random import Random

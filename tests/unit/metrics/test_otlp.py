@@ -1,7 +1,5 @@
 """OTLP metrics, decoded with the official OpenTelemetry protocol package."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """The text exposition formats, checked with the Prometheus parsers."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterable
 from typing import Any

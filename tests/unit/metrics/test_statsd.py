@@ -1,7 +1,5 @@
 """The statsd dialects, and delivery to a daemon."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

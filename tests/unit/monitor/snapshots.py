@@ -1,7 +1,5 @@
 """The snapshot of a healthy cluster, and ways to change it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

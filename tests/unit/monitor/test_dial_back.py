@@ -1,7 +1,5 @@
 """A failed dial-back is reported, but doesn't affect readiness."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._node.internals import features_of

@@ -1,7 +1,5 @@
 """The health evaluator finds each problem of a cluster, and none in a healthy one."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

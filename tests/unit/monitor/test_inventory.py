@@ -1,7 +1,5 @@
 """The cluster remembers its services and voters, and reports those that are down."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Health checks, their effect on calls, and `node.monitor`, in simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

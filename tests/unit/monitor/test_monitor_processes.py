@@ -1,7 +1,5 @@
 """Health checks and `node.monitor` with real sockets, threads and processes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

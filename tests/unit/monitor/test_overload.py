@@ -1,7 +1,5 @@
 """Who is blamed when requests are shed in the chain web ─▶ shop ─▶ stock."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Findings, service health and metrics tell the truth about peerings and imported services."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Clients produce the same platform events as members, each exactly once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What the monitor collects from other nodes, and how often."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

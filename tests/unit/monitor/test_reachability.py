@@ -1,7 +1,5 @@
 """The reachability protocol, its reports, and the rules that turn them into findings."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

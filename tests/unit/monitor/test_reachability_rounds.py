@@ -1,7 +1,5 @@
 """However many requests arrive, a node tests its network only once per round."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """An outage is reported once, and a deployment not at all."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any
 

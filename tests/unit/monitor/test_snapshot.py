@@ -1,7 +1,5 @@
 """A snapshot keeps its deadline, and records what it couldn't read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

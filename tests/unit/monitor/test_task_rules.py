@@ -1,7 +1,5 @@
 """The health rules notice what goes wrong with tasks, and nothing else."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from unittest.mock import patch
 

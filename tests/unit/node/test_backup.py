@@ -1,7 +1,5 @@
 """Backing up a cluster's data and restoring it into another cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock, patch
 

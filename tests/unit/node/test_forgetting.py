@@ -5,8 +5,6 @@ sessions count as markers too. The test finds each value that still has one, and
 that holds it. There is no threshold in bytes, so a single entry that is never removed fails it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Container

@@ -1,7 +1,5 @@
 """The mailboxes behind the Channels layer, under faults and in virtual time."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

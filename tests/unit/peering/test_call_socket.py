@@ -1,7 +1,5 @@
 """The calls' socket on links that are thin or lose connections, and without its library."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from typing import Any

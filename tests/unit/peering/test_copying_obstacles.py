@@ -1,7 +1,5 @@
 """An importer skips nothing when its provider reuses positions, or its own log refuses a topic."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -5,8 +5,6 @@ applies entries, and crashes and restarts members. `settle` and `advance` do all
 normal order. The cross-member invariants are checked after every step.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

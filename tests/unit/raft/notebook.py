@@ -1,7 +1,5 @@
 """A state machine for the tests of what surrounds state machines."""
 
-from __future__ import annotations
-
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import SessionId
 from microos.raft.entry import CommandStamp

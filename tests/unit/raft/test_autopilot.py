@@ -1,7 +1,5 @@
 """The autopilot adapts the voters to the cluster and never costs it the majority."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Bootstrap chooses one cluster despite message loss, partitions and restarts."""
 
-from __future__ import annotations
-
 import random
 from math import inf
 

@@ -1,7 +1,5 @@
 """The composite state machine: exactly-once commands, identical replicas and no exceptions."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Scenarios with one or a few cores, many of which reproduce bugs in other implementations."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

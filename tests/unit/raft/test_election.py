@@ -1,7 +1,5 @@
 """Election timeouts, and how slow disks extend them."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.types import Index, Term

@@ -1,7 +1,5 @@
 """Well-formed but bogus messages neither crash nor confuse a Raft member."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from microos._base.types import Index, NodeId, Term
 from microos.raft.effects import ProposalDropped
 from microos.raft.election import ElectionRole

@@ -4,8 +4,6 @@
 (extended version, 2014); [D] Ongaro, "Consensus: Bridging Theory and Practice" (2014).
 """
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Random schedules of messages, faults and membership changes preserve all invariants."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The rules by which a restore takes effect, or doesn't."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import msgspec

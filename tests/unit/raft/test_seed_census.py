@@ -1,7 +1,5 @@
 """Any two sets of acceptors overlap, whatever each node believes about the seeds."""
 
-from __future__ import annotations
-
 import random
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """Sessions apply retried commands once, and all replicas agree on when they end."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base import limits

@@ -1,7 +1,5 @@
 """Five cores, whose messages a test delivers by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from microos._base.encoding.codec import encode

@@ -1,7 +1,5 @@
 """A store core without a driver. The test responds to its requests."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """A planner with its log, for the tests of what a leader does to the ring."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from microos._base.types import BootId, Incarnation, NodeId, Revision

@@ -1,7 +1,5 @@
 """A ring state and its commands. Letters name nodes and digits name boots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from microos._base.types import BootId, Incarnation, NodeId, Revision

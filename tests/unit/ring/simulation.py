@@ -5,8 +5,6 @@ partitioned from the majority. The planner is the real one. `history` records cl
 `find_violations` checks them.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Mapping, Sequence

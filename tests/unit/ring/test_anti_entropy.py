@@ -1,7 +1,5 @@
 """Anti-entropy with scripted responses: filling, comparing, handing over and purging."""
 
-from __future__ import annotations
-
 import random
 from functools import cache
 from typing import Any

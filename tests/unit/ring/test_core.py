@@ -1,7 +1,5 @@
 """Store cores in a small cluster: no acknowledged write is lost, whatever happens to the ring."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from math import inf

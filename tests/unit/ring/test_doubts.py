@@ -1,7 +1,5 @@
 """An uncertain update must not surface after a put or an expiry that it has overlooked."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.encoding.codec import encode

@@ -1,7 +1,5 @@
 """Entries: fields, version ordering, expiry, and the TTL on the wire."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

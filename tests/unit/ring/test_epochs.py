@@ -2,8 +2,6 @@
 proof.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import msgspec

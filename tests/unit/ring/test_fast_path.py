@@ -1,7 +1,5 @@
 """The fast path of reads and writes: requests, results, and the fallback to the slow path."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Well-formed but bogus messages neither crash a store core nor make keys unusable."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

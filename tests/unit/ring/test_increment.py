@@ -1,7 +1,5 @@
 """Increments: combining, TTLs, errors, and retries of a Paxos round."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.encoding.codec import encode

@@ -1,7 +1,5 @@
 """Races between a conditional write and a put or an expiry, with each message delivered by hand."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.encoding.codec import encode

@@ -1,7 +1,5 @@
 """How a coordinator handles an owner that rejects a value whose key may have been deleted."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.types import Version

@@ -1,7 +1,5 @@
 """Memory use for short-lived keys depends on the live keys, not on how long the load has run."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

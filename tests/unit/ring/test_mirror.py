@@ -1,7 +1,5 @@
 """A mirror gives back the store that it was made from, however that changed during the copy."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """All kinds of operation on one key must be linearizable together, whatever races with what."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Operations of one core with scripted responses: what it sends, and how it reacts to each one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Placement: test vectors for every implementation, balance, movement, regions and zones."""
 
-from __future__ import annotations
-
 from collections import Counter
 from fractions import Fraction
 from random import Random

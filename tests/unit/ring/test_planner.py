@@ -1,7 +1,5 @@
 """The planner: delays, limits, settling, and random schedules."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import pairwise
 from math import inf

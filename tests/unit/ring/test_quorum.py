@@ -1,7 +1,5 @@
 """Quorum counting: whether every row of a replica set has a quorum or can still reach one."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 import pytest

@@ -1,7 +1,5 @@
 """Nothing that was stored, sent or acknowledged before a slot's reset counts after it."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.ring.core import RingChanged

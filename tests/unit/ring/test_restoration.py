@@ -1,7 +1,5 @@
 """Saved replicas: which slots get them back, how long the leader waits, and what is kept."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

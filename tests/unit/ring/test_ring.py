@@ -1,7 +1,5 @@
 """The ring snapshot: its lookups agree with the state that it was built from."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """A slot's sole owner decides a write in one round trip, and no write is lost or applied twice."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import count

@@ -1,7 +1,5 @@
 """The store, checked against a plain dictionary: sizes, digests, expiry and tombstones."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Time in transit is deducted from TTLs, and nothing else is."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

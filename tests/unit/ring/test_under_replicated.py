@@ -1,7 +1,5 @@
 """Which slots count as under-replicated."""
 
-from __future__ import annotations
-
 import random
 
 from microos._base.types import BootId, Incarnation, NodeId

@@ -1,7 +1,5 @@
 """The version clock is monotonic, follows the fastest clock, and reads the wall clock only once."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import pytest

@@ -1,7 +1,5 @@
 """A fake kernel with scripted attempts, beneath the real discovery and router."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from typing import Any, cast

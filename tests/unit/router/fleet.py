@@ -5,8 +5,6 @@ concurrently, as `async def` ones do. There are no retries, and failure reports 
 delivered, so each caller has to find a broken instance by itself.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter

@@ -11,8 +11,6 @@ deadline of 1 s, and expired ones are not started. The seed determines everythin
 There are no retries and no hedges.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

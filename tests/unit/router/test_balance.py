@@ -1,7 +1,5 @@
 """How load balancing and circuit breakers distribute calls in the queueing model of `model.py`."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.router import Policy, RoundRobin

@@ -1,7 +1,5 @@
 """Circuit breakers: when they open, which calls they let through, how they close."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Logical calls on virtual time, using a fake kernel with scripted attempts."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The router's picks and circuit transitions on a running node."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

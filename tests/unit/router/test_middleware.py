@@ -1,7 +1,5 @@
 """Middleware: ordering, kinds and capabilities."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Outlier detection: an instance loses its calls if, and only if, it does worse than its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 from math import comb

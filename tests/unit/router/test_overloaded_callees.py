@@ -1,7 +1,5 @@
 """Callers don't make an overload worse, and still tell it from an instance that is broken."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Load balancing: how load is measured, and which instances are preferred or avoided."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

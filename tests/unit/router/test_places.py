@@ -1,7 +1,5 @@
 """Imported instances only get the calls that our own cluster can't take."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Routing policies reject invalid values."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Registered instances are routed, measured and blamed like those that have a node."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import httpx

@@ -1,7 +1,5 @@
 """Reports about failing instances: when they start, how long they last and what they cost."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Retries: whether a failed call is retried, after what delay, and with which final error."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

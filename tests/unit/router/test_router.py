@@ -1,7 +1,5 @@
 """`node.router`: policies by pattern, statistics, and cleanup of stale state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The calls that a saga causes stay in its cluster, even if middleware rebuilds their context."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

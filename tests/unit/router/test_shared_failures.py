@@ -1,7 +1,5 @@
 """The failure reports that callers exchange through gossip."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Traffic splits between versions: exact and sticky shares, and calls that select instances."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

@@ -1,7 +1,5 @@
 """Routing state: each attempt reports one outcome to the load balancer and circuit breaker."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

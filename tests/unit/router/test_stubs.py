@@ -1,7 +1,5 @@
 """The instance that receives a call decides how safe it is, whatever the caller's stub says."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import suppress

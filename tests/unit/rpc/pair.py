@@ -1,7 +1,5 @@
 """Two connections and a reliable link between them."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import count
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Invalid frames from a peer raise only RemoteProtocolError and break no invariant."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from random import Random

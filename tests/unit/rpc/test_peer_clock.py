@@ -1,7 +1,5 @@
 """A handler gets its caller's remaining time, regardless of transit time and clock offset."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

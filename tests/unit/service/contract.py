@@ -1,7 +1,5 @@
 """Types and remotes shared by the example services."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from microos._endpoints.remote import remote

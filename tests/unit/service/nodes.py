@@ -1,7 +1,5 @@
 """A fake node that encodes each call and passes the bytes to its own endpoints."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The current node and the current call."""
 
-from __future__ import annotations
-
 import time
 from math import inf
 

@@ -1,7 +1,5 @@
 """The introductory examples from the documentation, which must run and pass `mypy --strict`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, assert_type, cast
 

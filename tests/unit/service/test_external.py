@@ -1,7 +1,5 @@
 """HTTP services that do not use microos."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from functools import partial

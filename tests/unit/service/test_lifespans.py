@@ -1,7 +1,5 @@
 """Calls that reach an instance before its lifespan hooks have yielded."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

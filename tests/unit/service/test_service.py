@@ -1,7 +1,5 @@
 """Declaring a service, and the record that announces it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Serving incoming calls: handler context, errors and middleware."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Deliveries from a daemon to a real HTTPS server, which was registered with the command."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import ssl

@@ -4,8 +4,6 @@
 Both fail if an `assert_type` is wrong, or if an ignored error does not occur.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import assert_type
 

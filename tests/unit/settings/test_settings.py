@@ -1,7 +1,5 @@
 """Settings: the order of the four sources, complete error reports, and `explain`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from operator import attrgetter

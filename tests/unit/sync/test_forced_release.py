@@ -1,7 +1,5 @@
 """Forced releases that are denied or that a node misses, and the metrics of stuck locks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Nobody waits for a lease to expire once its holder is known to have stopped using it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Lock acquire and release latency in real processes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

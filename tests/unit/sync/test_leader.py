@@ -1,7 +1,5 @@
 """Elections and leader tasks on simulated clusters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """The backoff between the runs of a leader task."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from unittest.mock import AsyncMock, MagicMock

@@ -1,7 +1,5 @@
 """A lease lasts as long as the code that holds it, but never outlives its event loop."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Locks on simulated clusters: how they are held, released and lost."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

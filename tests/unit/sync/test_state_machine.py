@@ -1,7 +1,5 @@
 """The lock state machine: ownership, queues, fencing tokens and the end of sessions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """Applies commands to the task state machines, without a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from microos._base import limits

@@ -1,7 +1,5 @@
 """Tasks that misbehave, for the tests of child processes. Each notes its process in a folder."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Tasks of an application that gives its children no reason to open a node at startup."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """A checkpoint tells a task that has started from one that was only assigned, as Celery needs."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from typing import Any

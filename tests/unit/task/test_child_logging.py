@@ -1,7 +1,5 @@
 """The application's logging, in the real child processes that run its tasks."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

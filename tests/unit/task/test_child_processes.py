@@ -1,7 +1,5 @@
 """`def` tasks in real child processes, and in threads."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

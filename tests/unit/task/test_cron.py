@@ -1,7 +1,5 @@
 """Cron expressions, especially where daylight saving time begins or ends."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo
 

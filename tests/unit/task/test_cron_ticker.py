@@ -1,7 +1,5 @@
 """Cron schedules on simulated clusters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Failed tasks stay until somebody deals with them, and hurt only their own function."""
 
-from __future__ import annotations
-
 import re
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Summaries of the stored tasks leave out what the caller may not read."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from microos.task._client.inspector import TaskInspector, TaskReading

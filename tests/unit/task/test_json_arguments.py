@@ -1,7 +1,5 @@
 """Tasks that `task.enqueue` submits, without knowing the types of their parameters."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

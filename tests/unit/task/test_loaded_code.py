@@ -1,7 +1,5 @@
 """Which changes to the files keep a task process from importing them."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from pathlib import Path

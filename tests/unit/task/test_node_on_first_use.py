@@ -1,7 +1,5 @@
 """A child process opens its node only when a task needs it, and loses nothing until then."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 

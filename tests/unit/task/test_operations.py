@@ -1,7 +1,5 @@
 """The admin operations and cluster metrics for tasks and schedules."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

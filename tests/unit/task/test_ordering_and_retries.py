@@ -1,7 +1,5 @@
 """How a cluster orders, limits and retries tasks, and what it reports about them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """A task that must finish, as Celery's do, keeps running while its cluster is down."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Which worker gets a task. The acceptance tests of task rollouts run whole clusters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """What nodes store, poll and forward for tasks and delayed events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

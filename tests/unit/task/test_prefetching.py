@@ -1,7 +1,5 @@
 """Quick `def` tasks wait on their workers, without breaking any promise."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """What a worker does about a child process that dies, without opening a node."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

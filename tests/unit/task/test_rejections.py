@@ -1,7 +1,5 @@
 """What becomes of a task that ends with a rejection, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

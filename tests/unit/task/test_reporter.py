@@ -1,7 +1,5 @@
 """When a worker commits the outcomes of its attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

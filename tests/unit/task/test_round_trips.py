@@ -1,7 +1,5 @@
 """The shortcuts that save tasks a round trip or a commit, and the rules that make them safe."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

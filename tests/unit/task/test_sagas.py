@@ -1,7 +1,5 @@
 """The state machine's rules for steps and compensations."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base import limits

@@ -1,7 +1,5 @@
 """The rules of the task state machine that a cluster reaches only rarely, or only at scale."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

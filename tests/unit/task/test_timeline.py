@@ -1,7 +1,5 @@
 """What applications and operators see of steps, compensations and progress, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import date

@@ -1,7 +1,5 @@
 """`run_tasks` waits for whatever an event starts."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test clusters run `def` tasks in threads, but hold them to the rules for child processes."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

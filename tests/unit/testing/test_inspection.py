@@ -1,7 +1,5 @@
 """What a test can find out about a simulated cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 import microos

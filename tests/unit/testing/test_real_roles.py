@@ -1,7 +1,5 @@
 """A simulated node has the role and the settings that a real process would have."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

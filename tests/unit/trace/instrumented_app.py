@@ -1,7 +1,5 @@
 """An application that queries databases and sends requests, for `test_instrumentation.py`."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """An application whose handlers and tasks fail in every way, for `test_sentry.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

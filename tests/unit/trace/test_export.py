@@ -1,7 +1,5 @@
 """Traces in third-party formats, exported by a real node to an HTTP server."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The setting `trace.instrument`, with OpenTelemetry's real instrumentation packages."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Finding the evidence of a failure, in simulated clusters."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

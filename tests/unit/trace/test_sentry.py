@@ -1,7 +1,5 @@
 """Failures of handlers and tasks, as the real Sentry SDK sends them to a server."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import subprocess

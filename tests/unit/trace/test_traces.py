@@ -1,7 +1,5 @@
 """`node.traces` in simulated clusters."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress

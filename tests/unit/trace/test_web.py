@@ -1,7 +1,5 @@
 """Tracing of web applications."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

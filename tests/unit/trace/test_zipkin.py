@@ -1,7 +1,5 @@
 """Traces as a real Zipkin server sees them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Selects a member for requests that any replica of the Raft log can serve."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -6,8 +6,6 @@ Each attempt goes to the first of these that hasn't failed recently. An attempt 
 may still have been carried out, so a request must be safe to repeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import TypeVar

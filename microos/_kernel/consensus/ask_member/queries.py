@@ -14,8 +14,6 @@ its own consistency.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf

@@ -62,8 +62,6 @@ Threads: node only. Other threads call `post` and `forget_commits`, and read `so
 `stream` and `freshness`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from math import inf

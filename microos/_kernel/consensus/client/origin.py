@@ -1,7 +1,5 @@
 """Tracks which cluster, and which of its timelines, a client's or observer's state came from."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from microos._base.telemetry.log_record import log_event

@@ -14,8 +14,6 @@ recognize our timeline. It says nothing about the contents then, so no entry may
 Threads: node only. Other threads read `visible_index`, `is_closed` and the applied index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio

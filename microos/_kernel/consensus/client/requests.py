@@ -24,8 +24,6 @@ on a data path. From there it only reads the group, the stream and the replica, 
 to `CommandBatch.call_in_node`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextvars import Context
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ region, it returns when it can. Either way it probes the new member first, and s
 Threads: node only. Senders also use the two public attributes, for which a lost update is harmless.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from microos._base.types import NodeId

@@ -22,8 +22,6 @@ than the stream of a member that isn't to blame.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, field

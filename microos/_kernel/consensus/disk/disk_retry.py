@@ -1,7 +1,5 @@
 """Retries a write until a full disk has free space again."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 

@@ -5,8 +5,6 @@ saved first, and the entries that it covers are discarded last, so a crash at an
 either the old snapshot with its log or the new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 

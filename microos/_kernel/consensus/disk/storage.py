@@ -4,8 +4,6 @@ If the disk is full or failing, the batches stay queued and the member acknowled
 they have been written. It stops for good only if data that it has acknowledged is gone.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Literal

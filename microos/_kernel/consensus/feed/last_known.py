@@ -10,8 +10,6 @@ restarted can't tell an outage from a network that is still coming up, and there
 quorum for some seconds before it uses its own copy. Its clients wait for that verdict too.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

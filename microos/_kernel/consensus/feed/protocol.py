@@ -1,7 +1,5 @@
 """The protocol that members (`streamer.py`) use to stream state to clients and observers."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -19,8 +19,6 @@ A stream resumes at the follower's position only if that position is part of thi
 leases, so a member must have a majority's confirmation before it says so.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager

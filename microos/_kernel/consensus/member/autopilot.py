@@ -4,8 +4,6 @@
 calls that function periodically and proposes the resulting change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -25,8 +25,6 @@ The simulator's `cores` layer calls `turn` and `write_queued` from its event hea
 (`tests/support/simulator/member.py`), and overrides only the methods under "Scheduling".
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context, copy_context
 from functools import partial

@@ -7,8 +7,6 @@ recovered log ─▶ Raft core ─▶ RaftDriver ◀─▶ SessionManager
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from math import inf

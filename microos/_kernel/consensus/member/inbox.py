@@ -1,7 +1,5 @@
 """Validates and queues the Raft core's input between turns of its driver."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

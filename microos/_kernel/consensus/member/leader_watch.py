@@ -5,8 +5,6 @@ that the process has exited. In that case, a voter can campaign without waiting 
 timeout to expire.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

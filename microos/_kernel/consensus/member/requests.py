@@ -7,8 +7,6 @@ after each turn.
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

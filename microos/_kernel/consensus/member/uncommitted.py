@@ -11,8 +11,6 @@ after the original has committed, or after a change of leader, is still appended
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

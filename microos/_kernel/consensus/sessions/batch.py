@@ -3,8 +3,6 @@
 Threads: one at a time, in the sender's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -5,8 +5,6 @@ See `driver.py` for the session owner's side and for the rules that make leases 
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -14,8 +14,6 @@ because only the group knows whether the commands were sent and may therefore st
 Threads: one at a time. Each data path has its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from copy import copy
 from functools import partial

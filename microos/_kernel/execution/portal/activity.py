@@ -8,8 +8,6 @@ Adapters therefore notify the current `Activity` when the code has actually fini
 Threads: node only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import Context, ContextVar, Token
 from threading import get_ident

@@ -6,8 +6,6 @@ were all waiting for a lock, the request that holds it could never get one for i
 Threads: application only.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -6,8 +6,6 @@ no lifespan in which to open a node under ASGI.
 Threads: any.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future

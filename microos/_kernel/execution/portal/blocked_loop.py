@@ -10,8 +10,6 @@ seconds. A process that gets no CPU has a stale heartbeat too, but its watchdog 
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -8,8 +8,6 @@ Handlers run in the application's event loop, so they can use asyncio libraries.
 Threads: application only.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import signal

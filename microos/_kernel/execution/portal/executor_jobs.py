@@ -9,8 +9,6 @@ cancelled, so jobs must be recorded before cancellation.
 Threads: application only, in the event loop of the task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future

@@ -3,8 +3,6 @@
 Threads: node only.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import threading

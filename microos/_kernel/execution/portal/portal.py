@@ -15,8 +15,6 @@ Threads: any. Nothing takes a lock: the inbox is a deque, and a request's result
 `done` has been called.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine

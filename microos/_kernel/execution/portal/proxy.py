@@ -11,8 +11,6 @@ feature has the same interface in every front end. Only the way of waiting for a
 Threads: any. A proxy only caches wrappers, so it does no harm if two threads create the same one.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

@@ -9,8 +9,6 @@ applications.
 Threads: application only.
 """
 
-from __future__ import annotations
-
 import sys
 from _thread import allocate_lock
 from collections.abc import Awaitable, Callable, Coroutine

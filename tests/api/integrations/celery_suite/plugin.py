@@ -3,8 +3,6 @@
 The tests themselves are unchanged, and their tasks still leave their traces in Redis.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

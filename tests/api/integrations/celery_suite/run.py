@@ -7,8 +7,6 @@ The first uses the bridge. The second is the baseline, with Celery's own worker 
 twenty minutes. Further arguments go to pytest.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The bridge passes Celery's own integration tests for tasks and canvas, except those listed."""
 
-from __future__ import annotations
-
 import faulthandler
 import sys
 from concurrent.futures import ThreadPoolExecutor

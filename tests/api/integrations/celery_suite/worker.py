@@ -1,7 +1,5 @@
 """The application that the worker serves, configured like the one in Celery's session fixture."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from celery import Celery

@@ -8,8 +8,6 @@
 | auth.account_lost | at the end, each node has all accounts |
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

@@ -9,8 +9,6 @@
 | rpc.service | calls succeed in the quiet tail |
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from microos.testing._sim.simulation import SECOND, Simulation

@@ -10,8 +10,6 @@
 A scenario may contain several clusters, so terms and indexes are tracked per cluster and epoch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 
 import msgspec

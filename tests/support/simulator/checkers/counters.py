@@ -13,8 +13,6 @@ it includes. An increment that is applied twice carries into another bit and cle
 A counter is exempt from the safety checks if its slot has lost data since its first increment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

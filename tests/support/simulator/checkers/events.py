@@ -16,8 +16,6 @@
 The checker tracks the committed log, so it sees each event as soon as one member has applied it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from math import inf
 from typing import Protocol

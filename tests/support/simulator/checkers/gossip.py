@@ -8,8 +8,6 @@
 | gossip.views | at the end all members see each other alive, with the latest boot and record |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from microos._base.types import NodeId

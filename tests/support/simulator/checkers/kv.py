@@ -27,8 +27,6 @@ the slot recovered are exempt from the checks. An owner that has saved its repli
 crashed once a slot settles without its successor, so a history continues across a graceful restart.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from math import inf

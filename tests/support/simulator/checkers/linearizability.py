@@ -19,8 +19,6 @@ Sources: Wing and Gong, "Testing and Verifying Concurrent Objects" (JPDC 1993). 
 search is from Lowe, "Testing for Linearizability" (Concurrency and Computation 2017).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Sequence
 from enum import Enum, auto

@@ -6,8 +6,6 @@ too early keeps being resurrected by stale updates, and nobody tries to reconnec
 partition heals.
 """
 
-from __future__ import annotations
-
 from microos._base.types import NodeId
 from microos.gossip.diagnostics import (
     MemberDied,

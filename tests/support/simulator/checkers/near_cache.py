@@ -7,8 +7,6 @@
 | near_cache.provenance | every value read was written to this key, by a write that took effect |
 """
 
-from __future__ import annotations
-
 from microos.testing._sim.simulation import SECOND, Simulation
 from tests.support.simulator.checkers.kv import TTL_FRACTION, KvChecker
 from tests.support.simulator.workloads.store_history import KvOperation

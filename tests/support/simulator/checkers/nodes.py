@@ -5,8 +5,6 @@ first node to commit an index defines its entry, and an oracle (a separate set o
 applies it immediately. All other nodes must agree with the oracle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec

@@ -9,8 +9,6 @@
   running node has published that it joined, along with its services |
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

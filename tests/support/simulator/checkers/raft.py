@@ -8,8 +8,6 @@ The first member to apply an entry defines it as committed, and an oracle (a sep
 machines) applies it immediately. All other members must agree with the oracle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from microos._base.types import Index, NodeId, Term

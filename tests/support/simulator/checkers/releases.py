@@ -16,8 +16,6 @@ so it is judged afterward, in an extension of the quiet tail. The last two rules
 run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NoReturn, Protocol

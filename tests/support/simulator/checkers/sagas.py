@@ -13,8 +13,6 @@
 Steps' results and rejections, and compensations' arguments, carry the `signature` of their attempt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Without a quorum, any member's last known copy will do. The config must therefor
 as the oldest copy that a member had when the process started.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 

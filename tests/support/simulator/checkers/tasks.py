@@ -19,8 +19,6 @@ A worker that has lost its session may still start or run an attempt that it had
 such attempts are ignored. `event.once` covers duplicates of delayed events.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -11,8 +11,6 @@ Locks are also checked as the run proceeds. When a grant is first applied, no pr
 still be using the lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -8,8 +8,6 @@
 | workers.retired | at the end, the members have cleaned up after all workers that have exited |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 

@@ -11,8 +11,6 @@ Keep-alives follow the rules of `_kernel/consensus/sessions/driver.py`:
 - The owner's lease is shorter than the leader's timeout by the maximum clock drift.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from math import inf
 

@@ -4,8 +4,6 @@ The consumer follows the same steps as `event/_groups/log_consumer.py`, but has 
 polls its partitions and the log every few milliseconds. It uses the session of the `Agent`.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from math import inf
 

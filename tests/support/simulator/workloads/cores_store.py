@@ -1,7 +1,5 @@
 """The KV and RPC workload of the `cores` layer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -5,8 +5,6 @@ consumer group with one consumer per node processes them. Each order specifies w
 takes time, raises an exception or kills its process.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

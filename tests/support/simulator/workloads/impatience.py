@@ -4,8 +4,6 @@ An operation that gives up must either raise `UncertainError` or never take effe
 timeouts, it gives up only during faults, and nearly always while it waits for the network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random

@@ -11,8 +11,6 @@ A value may disappear at any time after its TTL has passed. Other tests check th
 time, which depends on the kind of bucket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import count

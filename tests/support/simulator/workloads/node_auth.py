@@ -4,8 +4,6 @@ It uses the public `node.auth` API. Some clients replay an old refresh token, as
 The accounts have no passwords, because hashing them would dominate the run time.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from random import Random

@@ -4,8 +4,6 @@ All nodes use the same key, until its history is full or its data may have been 
 bursts that begin at the same time, because operations that don't overlap are easy to order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from math import inf

@@ -5,8 +5,6 @@ determines the outcome: `UnavailableError` means that the operation had no effec
 uncertain error leaves the outcome unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random

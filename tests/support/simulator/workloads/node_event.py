@@ -4,8 +4,6 @@ It uses the public API, `node.events` and `Service.on(durable=True)`. Finally ea
 all events, which exercises writing and reading chunk files and fetching them from other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count

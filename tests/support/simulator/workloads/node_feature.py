@@ -19,8 +19,6 @@ locally. They also call an endpoint with a shared rate limit, and one whose resu
 complete view of the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import cycle

@@ -3,8 +3,6 @@
 Every node has one, so they race with each other, with the consumers and with the faults.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

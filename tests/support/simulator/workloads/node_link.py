@@ -12,8 +12,6 @@ still reaches one, so any error is a failure.
 | link.stale | within `STALE_AFTER` of a change, a node has it or reports its config as stale |
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ It reads the keys that `node_store.py` writes, and two keys that have a single w
 cached on the other nodes during a fault, whereas any local write, even a failed one, drops a key.
 """
 
-from __future__ import annotations
-
 from microos._node.node import Node
 from microos.errors import MicroosError
 from microos.testing._sim.process import SimulatedProcess

@@ -4,8 +4,6 @@ The other workloads and the faults cause the events. `EventChecker` checks their
 `PlatformEventChecker` their contents.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from microos.event._record import Event, key_hash

@@ -4,8 +4,6 @@ Every process calls the service, enqueues its task and publishes its events.
 `tests/support/simulator/checkers/releases.py` lists the invariants.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -134,7 +132,7 @@ class ReleaseUsers:
             key = self._chance.choice((None, self._draw_key()))
             try:
                 await node.call(WEIGH, key=key, timeout=1.0)
-            except (RemoteError, RemoteProtocolError):
+            except RemoteError, RemoteProtocolError:
                 self._process.sim.sometimes("release.call_failed")
             except MicroosError as error:
                 self._release.record_unserved(self._process.name, error)

@@ -4,8 +4,6 @@ Each attempt takes its steps in a random order, as if it followed a deployment. 
 and are cancelled and retried. `tests/support/simulator/checkers/sagas.py` lists the invariants.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 

@@ -11,8 +11,6 @@ write uses `get_many` or `put_many`, and some clients scan the bucket.
 | `shop.slow` | like `echo`, after a delay that may exceed the caller's timeout |
 """
 
-from __future__ import annotations
-
 from itertools import count
 
 import trio

@@ -4,8 +4,6 @@ Every process runs a worker, and enqueues tasks that it then cancels, retries, e
 depends on or ignores. `tests/support/simulator/checkers/tasks.py` lists the invariants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime

@@ -9,8 +9,6 @@ Its function runs late, as it does when the application's threads or event loop 
 | update.once | no stored list includes an update twice |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count

@@ -8,8 +8,6 @@
 | `o…` | operations at `one`, a few at `quorum` | replicas converge |
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from microos.errors import MicroosError

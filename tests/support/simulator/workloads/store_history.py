@@ -4,8 +4,6 @@ Each write stores its own operation number, so a read identifies the write that 
 operation without a definite result has an unknown outcome.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from microos.errors import ConflictError, MicroosError, RejectedError, UnavailableError

@@ -16,8 +16,6 @@
 | message.lost | in the quiet tail, every message arrives |
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
@@ -233,7 +231,7 @@ class StreamWorkload:
         if found != last:
             self._checker.fail("stream.complete", f"echo returned {found} of {last} items")
 
-    async def _numbers(self, last: int) -> AsyncGenerator[int, None]:
+    async def _numbers(self, last: int) -> AsyncGenerator[int]:
         for number in range(last):
             if number % 1000 == 999:
                 await self._sleep(0.001)

@@ -1,7 +1,5 @@
 """The web console's static files, without a browser or a node."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from hashlib import sha256

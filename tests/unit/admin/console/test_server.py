@@ -1,7 +1,5 @@
 """The one-time console URL lets a node's owner make changes, and is useless to anyone else."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

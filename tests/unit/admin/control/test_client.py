@@ -1,7 +1,5 @@
 """The control client over real sockets, against a fake node in the same process."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The control server on a simulated network with virtual time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The control client with TLS, over real sockets."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

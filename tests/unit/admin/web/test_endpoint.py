@@ -1,7 +1,5 @@
 """Routes, authorization and schemas of the HTTP API all follow from the operation's declaration."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 

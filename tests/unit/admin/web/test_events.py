@@ -1,7 +1,5 @@
 """Durable events as CloudEvents, tested against the official SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

@@ -1,7 +1,5 @@
 """Attacks on the HTTP API. Each changes one aspect of an otherwise valid request."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from functools import cache
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The rule by which the API's callers share a pool."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

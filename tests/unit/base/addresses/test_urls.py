@@ -1,7 +1,5 @@
 """The credentials in a URL reach its server, but never a log, a trace or an error message."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable

@@ -138,7 +138,7 @@ async def test_idle_workers_are_bounded() -> None:
 class Foreign:
     """An awaitable that belongs to another async library, like an asyncio future."""
 
-    def __await__(self) -> Generator[object, None, None]:
+    def __await__(self) -> Generator[object]:
         yield self
 
 

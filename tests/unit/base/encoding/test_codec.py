@@ -1,7 +1,5 @@
 """Our MessagePack encoding is compatible with the `msgpack` package."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack  # type: ignore[import-untyped]

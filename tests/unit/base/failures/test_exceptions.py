@@ -1,7 +1,5 @@
 """Errors keep their meaning when they travel by name, and when their frames are released."""
 
-from __future__ import annotations
-
 import traceback
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The rule for shedding, against models of queues. All times are in budgets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """Neither one stall nor a dependency that has slowed down gets calls, routes or writes shed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
@@ -72,7 +70,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch) -> Simulate:
                     await cluster[0].call(handle)
                 except OverloadedError:
                     return "shed"
-                except (UnavailableError, microos.UncertainError):
+                except UnavailableError, microos.UncertainError:
                     return "failed"
                 return "ok"
 

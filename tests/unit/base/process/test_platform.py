@@ -1,7 +1,5 @@
 """The macOS side of `_base/process/platform.py`, driven by the responses that macOS documents."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """When Python or a library changes the internals on which we rely, we say so."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import subprocess

@@ -1,7 +1,5 @@
 """The background sender, and the rule that telemetry has only one."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

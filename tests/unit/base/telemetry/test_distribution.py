@@ -1,7 +1,5 @@
 """Distributions: quantiles, merging and Prometheus buckets."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Process, metric and per-call labels in all formats."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

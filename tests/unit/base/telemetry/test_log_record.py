@@ -1,7 +1,5 @@
 """Conversion of diagnostic events to log records."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.telemetry.log_record import NAMES_MAX, log_event, record_of

@@ -1,7 +1,5 @@
 """Counters, gauges and histograms, and the registry that lists them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from inspect import iscoroutinefunction

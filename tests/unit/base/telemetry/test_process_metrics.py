@@ -1,7 +1,5 @@
 """Process metrics, compared with those of prometheus_client."""
 
-from __future__ import annotations
-
 import gc
 
 import pytest

@@ -1,7 +1,5 @@
 """Spans of one process, without a node."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections import Counter

@@ -1,7 +1,5 @@
 """Trace headers, with cases from the W3C test suite for Trace Context Level 2."""
 
-from __future__ import annotations
-
 from contextvars import copy_context
 
 import pytest

@@ -1,7 +1,5 @@
 """What capturing a traceback does with the frames that it describes."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -1,7 +1,5 @@
 """An alarm tracks a moving deadline with a single timer."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

@@ -1,7 +1,5 @@
 """Exponential backoff, and the rule that the package has only one implementation of it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from random import Random

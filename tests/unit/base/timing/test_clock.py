@@ -1,7 +1,5 @@
 """`SystemClock` on trio's mock clock. Its behavior defines the contract of every `Clock`."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

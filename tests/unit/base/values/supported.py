@@ -6,7 +6,17 @@ from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import PurePosixPath
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
+from typing import (
+    Annotated,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    NewType,
+    TypeAliasType,
+    TypedDict,
+    TypeVar,
+)
 from uuid import UUID, uuid4
 
 import attrs
@@ -14,7 +24,6 @@ import msgspec
 import pydantic
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
-from typing_extensions import TypeAliasType
 
 T = TypeVar("T")
 
@@ -118,7 +127,7 @@ class Open(BaseModel):
 
 class Page(BaseModel, Generic[T]):
     items: list[T]
-    next: "Page[T] | None" = None
+    next: Page[T] | None = None
 
 
 class Patches(pydantic.RootModel[dict[int, Patch]]):

@@ -163,7 +163,7 @@ class Contact(BaseModel):
     phone: str | None = None
 
     @pydantic.model_validator(mode="after")
-    def has_exactly_one(self) -> "Contact":
+    def has_exactly_one(self) -> Contact:
         assert len(self.model_fields_set) == 1
         return self
 
@@ -419,7 +419,7 @@ class HiddenKey(TypedDict):
 
 
 class Unfinished(BaseModel):
-    later: "Missing"  # type: ignore[name-defined]  # noqa: F821
+    later: Missing  # type: ignore[name-defined]  # noqa: F821
 
 
 class Mixed(msgspec.Struct):

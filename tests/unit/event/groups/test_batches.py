@@ -1,7 +1,5 @@
 """Durable handlers on asyncio, whose attempts cross to the application's loop in batches."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A partition keeps moving despite keys that fail and chunks that are lost."""
 
-from __future__ import annotations
-
 from itertools import count, islice
 
 import pytest

@@ -1,7 +1,5 @@
 """Failing events and dead letters under faults. `test_backends.py` covers the ordinary cases."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos import Service

@@ -1,7 +1,5 @@
 """The consumer core, without a cluster."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A full share stops new work, but not the handlers that empty it, and makes no dead letters."""
 
-from __future__ import annotations
-
 import pytest
 
 import microos

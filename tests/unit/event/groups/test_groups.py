@@ -3,8 +3,6 @@
 Consumers join, leave and crash at random. Handlers take time, raise, and crash their process.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from heapq import heappop, heappush
 from random import Random

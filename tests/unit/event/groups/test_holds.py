@@ -1,7 +1,5 @@
 """What the consumer groups' state machine asks the log to keep."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A retry and a broker's event never run with one key, however replicas and commits are delayed."""
 
-from __future__ import annotations
-
 from collections import deque
 from copy import deepcopy
 from random import Random

@@ -1,7 +1,5 @@
 """A consumer group whose next events are in a chunk that no node can currently serve."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.errors import UnavailableError

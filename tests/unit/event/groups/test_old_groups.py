@@ -1,7 +1,5 @@
 """Consumer groups in a cluster that is old, has been restored, or refuses them."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.encoding.codec import encode

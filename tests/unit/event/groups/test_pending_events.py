@@ -1,7 +1,5 @@
 """What a consumer keeps pending in a partition while some of its keys make no progress."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """How groups start, and how they recover from consumers that crash or can't read events."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable

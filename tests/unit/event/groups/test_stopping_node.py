@@ -1,7 +1,5 @@
 """Durable consumers during node shutdown."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Durable consumers on complete nodes."""
 
-from __future__ import annotations
-
 import threading
 from contextvars import ContextVar
 from typing import Any

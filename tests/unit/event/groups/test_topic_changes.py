@@ -1,7 +1,5 @@
 """Releases that add topics to a durable handler, remove them, or are rolled back."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Literal
 

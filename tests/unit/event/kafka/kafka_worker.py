@@ -3,8 +3,6 @@
 `test_three_brokers.py` runs several of them in one directory, each with a `WORKER` name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

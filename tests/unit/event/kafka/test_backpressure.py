@@ -1,7 +1,5 @@
 """The memory of a node's Kafka consumers is bounded, whatever their backlogs look like."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import count
 

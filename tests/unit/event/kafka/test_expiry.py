@@ -3,8 +3,6 @@
 These tests use librdkafka's mock broker, which keeps about 5 MiB of each partition.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Events on a real Kafka broker. `test_backends.py` has the suite that all backends share."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

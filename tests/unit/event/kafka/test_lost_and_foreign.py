@@ -1,7 +1,5 @@
 """Nothing that happens to a topic or a group in Kafka goes unnoticed, or reaches a stranger."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Searches merge Kafka's partitions correctly. These tests need no broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Kafka records from other producers are read safely. These tests need no broker."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """A restore doesn't rewind Kafka's offsets, so it must not lose the dead letters behind them."""
 
-from __future__ import annotations
-
 import pytest
 
 import microos

@@ -3,8 +3,6 @@
 The tests share one cluster. Those that kill brokers come last, to save restarts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Applies commands to the event log's state machine, without a node."""
 
-from __future__ import annotations
-
 import msgspec
 
 from microos._base.encoding.codec import encode

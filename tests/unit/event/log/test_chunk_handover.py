@@ -1,7 +1,5 @@
 """When a chunk counts as safely stored: before a snapshot, and before its node stops."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 

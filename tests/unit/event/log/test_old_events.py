@@ -1,7 +1,5 @@
 """Events remain readable once their chunks have left memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos import Service

@@ -1,7 +1,5 @@
 """Retained events survive every way of replacing nodes, although snapshots only name them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

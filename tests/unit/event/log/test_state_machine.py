@@ -1,7 +1,5 @@
 """The replicated event log, without a node."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

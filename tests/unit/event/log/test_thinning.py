@@ -1,7 +1,5 @@
 """The commands that thin expired chunks, and the races with those who read them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

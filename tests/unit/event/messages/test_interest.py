@@ -1,7 +1,5 @@
 """The protocol through which subscribers tell publishers what to send them."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Messages for a subscription whose end the publisher has missed."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.concurrency.callbacks import do_nothing

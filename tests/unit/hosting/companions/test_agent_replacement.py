@@ -1,7 +1,5 @@
 """Requests wait for an agent that crashes, is replaced or is paused, within default timeouts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial

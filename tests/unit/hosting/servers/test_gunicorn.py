@@ -1,7 +1,5 @@
 """When gunicorn changes the internals on which we rely, we say so."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """When uvicorn changes the internals on which we rely, we say so."""
 
-from __future__ import annotations
-
 import signal
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """How many frames the call driver hands to a link at a time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A data path's driver learns about its peers from the node's thread."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

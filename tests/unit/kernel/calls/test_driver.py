@@ -1,7 +1,5 @@
 """An unexpected exception in the RPC driver affects only the message that caused it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """A client's own traffic can't crowd out its connection to the log."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The store's connection gives every request one truthful outcome, in bounded memory."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import deque

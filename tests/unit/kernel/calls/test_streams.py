@@ -1,7 +1,5 @@
 """Both ends of a stream, with responses lost and delayed in between."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

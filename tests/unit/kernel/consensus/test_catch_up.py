@@ -1,7 +1,5 @@
 """The snapshots that a leader sends over a slow link, and the log that it retains meanwhile."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

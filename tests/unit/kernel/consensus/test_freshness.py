@@ -1,7 +1,5 @@
 """When a confirmation makes a replica fresh."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import cast
 

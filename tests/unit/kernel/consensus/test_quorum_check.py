@@ -1,7 +1,5 @@
 """A wait is abandoned only if both the pings and the read barrier fail."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

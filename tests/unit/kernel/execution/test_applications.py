@@ -1,7 +1,5 @@
 """Applications that embed a node in its own thread: blocks, errors, exits and forks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

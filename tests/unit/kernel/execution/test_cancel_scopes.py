@@ -1,7 +1,5 @@
 """anyio and asyncio cancel scopes work at every point in a node's context managers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

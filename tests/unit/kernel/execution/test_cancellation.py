@@ -4,8 +4,6 @@ An instrument on the node's event loop interrupts the application after the node
 operation, so that each operation is interrupted at every possible point.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

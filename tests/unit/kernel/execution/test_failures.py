@@ -1,7 +1,5 @@
 """Nodes that run in their own thread, after a failure of the node or the application."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import signal

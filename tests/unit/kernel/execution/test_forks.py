@@ -1,7 +1,5 @@
 """A forked child unwinds its parent's context managers and exits without affecting the parent."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """A node in a thread of its own keeps running while the application's test freezes time."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

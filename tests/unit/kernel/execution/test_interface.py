@@ -1,7 +1,5 @@
 """The three front ends offer the same methods, arguments, results and errors."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """A signal handler may raise at any point of an operation that runs in the main thread."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Limits for applications that run outside the node's thread, and cancellation from both sides."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

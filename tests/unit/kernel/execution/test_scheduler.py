@@ -1,7 +1,5 @@
 """Starting tasks in the node's own event loop."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -1,7 +1,5 @@
 """Where the streams of asyncio and threaded applications run, and how often they cross threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator

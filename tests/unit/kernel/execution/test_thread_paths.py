@@ -1,7 +1,5 @@
 """Which data paths return to the pool that threads borrow from."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """One node's thread never touches the trio objects of another node in the process."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

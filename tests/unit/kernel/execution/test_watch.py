@@ -1,7 +1,5 @@
 """A watch yields the current state first and always converges on the latest one."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

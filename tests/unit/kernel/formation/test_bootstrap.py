@@ -1,7 +1,5 @@
 """Three acceptors bootstrap one cluster over a lossy network, persisting promises first."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

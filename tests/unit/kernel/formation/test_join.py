@@ -1,7 +1,5 @@
 """A node that cannot join reports the reason and the seed within two seconds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Recovery of clusters that have permanently lost a majority of their voters."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Seed names form exactly one cluster, whatever each node's DNS says, and never block a node."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A node's Raft files on a full disk, and after an upgrade."""
 
-from __future__ import annotations
-
 import errno
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A node returns the free pages of its process's heap to the operating system."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The address that a node listens on and advertises, and the name that it generates."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

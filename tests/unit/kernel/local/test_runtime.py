@@ -1,7 +1,5 @@
 """Exceptions from an application's `observe=` callback don't affect the node."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """How gossip treats leaves: their uplinks, and their promotion to the probe ring."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.gossip.diagnostics import MemberSuspected

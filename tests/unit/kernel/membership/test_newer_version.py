@@ -1,7 +1,5 @@
 """Gossip and handshakes with the additions that a later release may make."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Replay protection: each packet is accepted at most once, and only from a live sender."""
 
-from __future__ import annotations
-
 import random
 from itertools import count
 

@@ -1,7 +1,5 @@
 """A node tells CPU starvation from its own work, and allows for it in its handshakes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any

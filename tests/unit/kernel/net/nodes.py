@@ -1,7 +1,5 @@
 """Minimal nodes, each just a `LinkManager`, on an in-memory network with virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Delivery rules for the in-memory network in unit tests."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Data connections depend on their link, and only its own peer can resume either of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 

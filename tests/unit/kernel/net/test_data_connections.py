@@ -1,7 +1,5 @@
 """Simulated scenarios for data connections: when they open, when they close, and life without."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Floods of connections that never handshake, and of foreign data from many addresses."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Foreign data is counted, gets a response where that helps, and does no harm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The client for checks and deliveries, against hostile URLs and hostile servers."""
 
-from __future__ import annotations
-
 import traceback
 from functools import partial
 

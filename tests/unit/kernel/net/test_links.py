@@ -3,8 +3,6 @@
 Every test runs with and without TLS, and must behave the same either way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node's Unix socket can be found and used only by the user who owns it."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

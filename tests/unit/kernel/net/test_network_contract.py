@@ -3,8 +3,6 @@
 They run on real loopback sockets and on the in-memory network, each with and without TLS.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

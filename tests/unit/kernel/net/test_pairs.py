@@ -1,7 +1,5 @@
 """After any sequence of events, two nodes share exactly one link and agree on it."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

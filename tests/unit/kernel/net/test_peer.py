@@ -1,7 +1,5 @@
 """Duplicate connections between two nodes. The test scripts one side, frame by frame."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Links that a middlebox silently drops, and links that only look dropped."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Loopback ports that lead through a data directory, between containers that are only pretended."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

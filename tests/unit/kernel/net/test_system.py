@@ -1,7 +1,5 @@
 """Behavior specific to real sockets."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Secured links: authentication, errors and unencrypted control connections."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """TLS handshakes, certificates and encrypted streams, over in-memory streams and as plain bytes."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The replicated ring, and the leader's proposals for it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Stopping is quick when there is nothing to save, and scaling in never fails silently."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

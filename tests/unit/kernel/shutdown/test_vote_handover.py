@@ -1,7 +1,5 @@
 """A voter keeps its vote when it stops, and gives it up when it is decommissioned."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Cuts the power of a simulated disk after a number of operations."""
 
-from __future__ import annotations
-
 
 class PowerLoss(Exception):
     """Kills a process in the middle of a disk operation."""

@@ -1,7 +1,5 @@
 """Power loss at every disk operation: acknowledged state survives, and no other state appears."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

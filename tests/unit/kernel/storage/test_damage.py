@@ -4,8 +4,6 @@ The expected outcomes are the table in the runbook. Source: Ganesan et al., "Red
 Imply Fault Tolerance" (FAST 2017).
 """
 
-from __future__ import annotations
-
 import errno
 import re
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Contract tests for the `Disk` interface, on the real file system and the in-memory disk."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Small files are replaced atomically, and a quarantined node never votes under its old ID."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

@@ -1,7 +1,5 @@
 """A table gives back exactly what was last written, or an error."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

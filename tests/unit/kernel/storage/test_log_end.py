@@ -1,7 +1,5 @@
 """A log that has lost its end is damaged, although what remains of it is valid."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.types import Index, Term

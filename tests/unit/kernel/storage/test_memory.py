@@ -1,7 +1,5 @@
 """The simulated disk preserves synced data and may lose any other data."""
 
-from __future__ import annotations
-
 import errno
 import random
 

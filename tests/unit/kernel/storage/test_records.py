@@ -1,7 +1,5 @@
 """The batch format: each batch is either entirely valid, torn or corrupt."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A snapshot is valid only as a whole."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The real directory: locking, file modes and cancellation."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

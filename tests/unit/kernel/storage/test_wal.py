@@ -1,7 +1,5 @@
 """The write-ahead log on working, full, failing and corrupted disks."""
 
-from __future__ import annotations
-
 import errno
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Which processes may share a directory."""
 
-from __future__ import annotations
-
 from microos._kernel.workers.registry import ProcessRecord
 
 

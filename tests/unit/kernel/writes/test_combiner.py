@@ -1,7 +1,5 @@
 """Combined updates of a key are each applied once, and callers don't affect each other."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """A window is only limited by a delay that the writes in flight can have caused."""
 
-from __future__ import annotations
-
 from microos._kernel.writes.window import BURST_MAX, DELAY_MAX, GROWTH_MAX, WINDOW_MIN, WriteWindow
 
 

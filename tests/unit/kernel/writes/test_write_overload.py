@@ -1,7 +1,5 @@
 """Writes that can't finish in time are refused before they are sent, and no others are."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """The claims and failure markers that keep the callers of a cached function in order."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from math import inf
 from types import SimpleNamespace

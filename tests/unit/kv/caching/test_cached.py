@@ -1,7 +1,5 @@
 """`microos.cached`: one caller loads the value on behalf of all the others."""
 
-from __future__ import annotations
-
 import enum
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The near cache under faults: its staleness bound, its races and its memory limits."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

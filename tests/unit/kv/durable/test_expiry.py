@@ -1,7 +1,5 @@
 """The TTLs of durable keys under downtime, failovers, full disks and wrong clocks."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The platform's own durable buckets, on virtual time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The log's record of buckets: names make room for new ones, and every node hears of a move."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.errors import LimitError, RejectedError, UnavailableError

@@ -1,7 +1,5 @@
 """Durable buckets under crashes, power loss, contention and a full quota, on virtual time."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Opens a node whose buckets are on an external engine, and puts load on them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

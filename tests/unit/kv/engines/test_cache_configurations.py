@@ -1,7 +1,5 @@
 """The configuration of a Redis or memcached server changes no result, or is refused by name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Versions on an external engine are unique, whatever the wall clock does."""
 
-from __future__ import annotations
-
 import time
 from random import Random
 

@@ -1,7 +1,5 @@
 """Buckets on real PostgreSQL, Redis, Valkey, Redis Cluster and memcached servers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

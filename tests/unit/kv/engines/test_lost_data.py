@@ -1,7 +1,5 @@
 """Data that is lost, misplaced or outdated never passes for a durable bucket's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The keys of a Redis Cluster shard that has lost its data never pass for absent ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any

@@ -5,8 +5,6 @@ The primary and its replica listen on the same port of two loopback addresses. T
 the guide.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import socket
@@ -249,7 +247,7 @@ def running_in_background(instance: Instance, *command: object) -> Iterator[None
     def is_blocked() -> bool:
         try:
             return not instance.admin.ping()
-        except (redis.ResponseError, redis.BusyLoadingError):
+        except redis.ResponseError, redis.BusyLoadingError:
             return True
 
     with connect(instance.server.url) as other:

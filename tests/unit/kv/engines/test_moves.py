@@ -1,7 +1,5 @@
 """A move that reports success has moved everything."""
 
-from __future__ import annotations
-
 import threading
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """What is particular to buckets on PostgreSQL: its table, locks, poolers and failovers."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Buckets follow the primary that real Sentinels name."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

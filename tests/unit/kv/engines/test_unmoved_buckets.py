@@ -1,7 +1,5 @@
 """A durable bucket only answers where its keys are, whatever the settings say."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

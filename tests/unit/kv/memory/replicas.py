@@ -1,7 +1,5 @@
 """Reads what each replica stores."""
 
-from __future__ import annotations
-
 from microos.ring.core import StoreCore
 from microos.ring.entry import name_of
 from microos.ring.ring import seed_of, slot_of

@@ -1,7 +1,5 @@
 """The KV driver in a node: waiting, cancellation, leaving and store status."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Any

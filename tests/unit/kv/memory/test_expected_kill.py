@@ -1,7 +1,5 @@
 """A member that expects to be killed keeps its in-memory keys safe, and goes on serving them."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._node.internals import features_of

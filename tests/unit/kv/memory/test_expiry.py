@@ -1,7 +1,5 @@
 """Time in transit never restarts a TTL, and no other node's clock shortens one."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

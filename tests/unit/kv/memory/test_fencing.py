@@ -1,7 +1,5 @@
 """Slots whose owners have mostly restarted go on without the one that is absent."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.errors import NoQuorumError

@@ -1,7 +1,5 @@
 """`node.kv.force_remove`: the nodes that it accepts, and the command that it submits."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

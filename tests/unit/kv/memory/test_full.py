@@ -1,7 +1,5 @@
 """Every kind of write to a full in-memory bucket reports the cause, and earlier writes survive."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

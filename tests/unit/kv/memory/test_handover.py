@@ -1,7 +1,5 @@
 """Replacing nodes loses no keys, and a handover that can't finish is reported."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """All operations on an in-memory key are linearizable together, whatever happens to the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Watches cause no store operations while idle, and leave nothing behind on the owners."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Memory use and speed of the KV store in real processes."""
 
-from __future__ import annotations
-
 import statistics
 import subprocess
 import sys

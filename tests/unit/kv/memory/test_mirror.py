@@ -1,7 +1,5 @@
 """Workers read their agent's keys in place, and can't tell the difference."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Which replicas a read repairs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.scenarios.kv import bucket, owners, ready, settings_with

@@ -1,7 +1,5 @@
 """What each replica stores after expiry, deletion, transfers and repairs."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Rolling restarts: each node is stopped as soon as the previous one is ready again."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

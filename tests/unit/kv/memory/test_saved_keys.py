@@ -1,7 +1,5 @@
 """In-memory buckets survive a restart of a ring that lives in one data directory."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from random import Random

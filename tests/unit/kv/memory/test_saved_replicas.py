@@ -3,8 +3,6 @@
 `test_saved_keys.py` covers the file itself, and `tests/unit/ring/test_restoration.py` the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Handing over a foreign entry on a slow link."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos.ring.entry import pack_entry, version_bytes

@@ -1,7 +1,5 @@
 """What the store's own frames must preserve of RPC, and reads of a process's own replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Contended updates of one key on simulated clusters: no starvation and no lost updates."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """A watch outlives the change streams that it relies on."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

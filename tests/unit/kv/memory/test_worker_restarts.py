@@ -1,7 +1,5 @@
 """Restarts of workers that share a directory, one by one or all at once."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests the in-memory network with simulated latency, loss and cuts."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

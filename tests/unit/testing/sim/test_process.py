@@ -1,7 +1,5 @@
 """Tests the clock, the pauses and the crash of a simulated process."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from math import inf
 

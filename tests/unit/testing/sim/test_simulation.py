@@ -1,7 +1,5 @@
 """The simulator's event queue, random numbers and clock arithmetic."""
 
-from __future__ import annotations
-
 from math import log
 
 import pytest

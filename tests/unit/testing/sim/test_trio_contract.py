@@ -1,7 +1,5 @@
 """The trio internals that the simulator uses. These tests fail if a trio release changes them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -1,7 +1,5 @@
 """`manage.py microos_worker`, which serves the project's services without a web server."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The shortcuts that a client's commands take: piggybacking, batching and moving to the leader."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from unittest.mock import Mock

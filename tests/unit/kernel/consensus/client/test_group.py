@@ -1,7 +1,5 @@
 """When a client stops trusting its member, or its own state."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest

@@ -1,7 +1,5 @@
 """A snapshot is either transferred completely and verified, or discarded."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Snapshots cost little, and a member can restart from its disk at any point while it takes one."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

@@ -1,7 +1,5 @@
 """The feed through which a member streams snapshots and entries to its clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a member tells the nodes that follow it."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock
 
 import pytest

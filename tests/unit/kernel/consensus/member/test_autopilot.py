@@ -1,7 +1,5 @@
 """When the autopilot runs, and what it sees."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Literal, cast
 

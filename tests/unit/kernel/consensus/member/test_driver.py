@@ -1,7 +1,5 @@
 """The consensus driver: messages between Raft members, and handling of disk failures."""
 
-from __future__ import annotations
-
 from math import inf
 from unittest.mock import MagicMock
 

@@ -1,7 +1,5 @@
 """No node can forward a command that belongs to the leader or to another node."""
 
-from __future__ import annotations
-
 import pytest
 
 from microos._base.encoding.codec import encode

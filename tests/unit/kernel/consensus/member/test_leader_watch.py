@@ -1,7 +1,5 @@
 """An election starts early only if the leader's process has provably exited."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The leader acknowledges a keep-alive only if no leader can expire the session early."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """Commands keep their guarantees when they share a batch, and when they leave from a data path."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

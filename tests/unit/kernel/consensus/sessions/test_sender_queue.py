@@ -1,7 +1,5 @@
 """Which commands share a batch, and what happens to those that have to wait for one."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from math import inf

@@ -1,7 +1,5 @@
 """The client side of a session."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock
