@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, Self, TypeVar
+from typing import IO, Any, Self
 
 from microos.auth import generate_secret
 from microos.errors import MicroosError
@@ -30,8 +30,6 @@ SECRET = generate_secret()
 
 TIMEOUT = 60.0
 """The timeout for every wait, in seconds."""
-
-T = TypeVar("T")
 
 
 class CheckFailedError(Exception):
@@ -187,7 +185,7 @@ class Cluster:
         for node in nodes or self.running:
             self.wait_until(partial(condition, node), what, node)
 
-    def wait_until(
+    def wait_until[T](
         self, condition: Callable[[], T | None], what: str, node: Node | None = None
     ) -> T:
         """Wait until `condition()` is truthy and return its value. Raises like `wait`."""

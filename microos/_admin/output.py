@@ -8,11 +8,10 @@ CLI prints the raw result instead, and ignores all renderer output except `Stder
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
-Result = TypeVar("Result", bound=msgspec.Struct)
 Cell = Callable[[Any], object]
 
 
@@ -115,7 +114,9 @@ def time_cell(field: str, layout: str = "%Y-%m-%d %H:%M:%S") -> Cell:
     return lambda row: local_time(row[field], layout)
 
 
-def project(result: type[Result], source: object, /, **given: Any) -> Result:
+def project[Result: msgspec.Struct](
+    result: type[Result], source: object, /, **given: Any
+) -> Result:
     """Build a `result` struct from `given`, copying the remaining fields from `source`."""
     copied = {name: getattr(source, name) for name in result.__struct_fields__ if name not in given}
     return result(**copied, **given)

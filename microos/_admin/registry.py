@@ -25,7 +25,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, NamedTuple, get_args
 
 import msgspec
 
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from microos._base.values.writer import Format
     from microos._node.node import Node
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 Arguments = Mapping[str, Any]
 
 INJECTED = ("timeout", "caller")
@@ -352,7 +351,9 @@ _STATE_SCOPES = tuple(
 """The scopes for reading a node's own replica, which has no answer until it has been loaded."""
 
 
-def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], Function]:
+def operation[Function: Callable[..., Any]](
+    name: str, *, scope: str, **options: Any
+) -> Callable[[Function], Function]:
     """Register a function as an admin operation. The options are the fields of `AdminOperation`."""
 
     def register(function: Function) -> Function:
@@ -366,7 +367,9 @@ def operation(name: str, *, scope: str, **options: Any) -> Callable[[Function], 
     return register
 
 
-def http_operation(name: str, http: str, **options: Any) -> Callable[[Function], Function]:
+def http_operation[Function: Callable[..., Any]](
+    name: str, http: str, **options: Any
+) -> Callable[[Function], Function]:
     """Register an operation that has an HTTP route but no command."""
     return operation(name, http=http, command=None, **options)
 

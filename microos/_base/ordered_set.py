@@ -8,12 +8,9 @@ Threads: any, to the same extent as a `dict`.
 """
 
 from collections.abc import Iterable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-class OrderedSet(dict[T, None]):
+class OrderedSet[T](dict[T, None]):
     """A set that iterates from its oldest member to its newest.
 
     Adding a member again doesn't move it. The class derives from `dict`, so that `in`, `len`,

@@ -16,7 +16,7 @@ import ipaddress
 import re
 from collections.abc import MutableSequence, Sequence
 from contextlib import suppress
-from typing import Any, NewType, Protocol, TypeVar
+from typing import Any, NewType, Protocol
 
 import msgspec
 
@@ -58,8 +58,6 @@ LEAP = 1 << 32
 
 LEAP_INTERVAL = 1.0
 """The minimum number of seconds between catch-up steps toward a counter more than `LEAP` ahead."""
-
-T = TypeVar("T")
 
 
 def pack_position(epoch: int, index: int) -> int:
@@ -183,8 +181,8 @@ class RandomSource(Protocol):
     def random(self) -> float: ...
     def getrandbits(self, bits: int, /) -> int: ...
     def randrange(self, stop: int, /) -> int: ...
-    def choice(self, seq: Sequence[T], /) -> T: ...
-    def sample(self, population: Sequence[T], k: int) -> list[T]: ...
+    def choice[T](self, seq: Sequence[T], /) -> T: ...
+    def sample[T](self, population: Sequence[T], k: int) -> list[T]: ...
     def shuffle(self, x: MutableSequence[Any]) -> None: ...
 
 

@@ -22,7 +22,7 @@ from copy import copy
 from functools import wraps
 from numbers import Real
 from types import CoroutineType, NoneType
-from typing import Any, Generic, ParamSpec, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 from msgspec import UNSET
@@ -36,11 +36,6 @@ from microos._kernel.execution.current_node import current_node
 from microos._kernel.execution.handle import Handle, any_thread, awaited
 from microos.errors import MicroosError
 from microos.router._selection import Fallback, InstanceSelector, select
-
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 DECLARATION = "__microos_endpoint__"
 """The name of the attribute that stores the `TypedContract` on a stub or a declared handler."""
@@ -159,7 +154,7 @@ class Caller(Handle):
         self._options = options
 
     @overload
-    def call(
+    def call[**P, R](
         self,
         callee: Callable[P, Coroutine[Any, Any, R]],
         /,
@@ -167,7 +162,7 @@ class Caller(Handle):
         **keywords: P.kwargs,
     ) -> Coroutine[Any, Any, R]: ...
     @overload
-    def call(  # type: ignore[overload-overlap]
+    def call[**P, R](  # type: ignore[overload-overlap]
         self,
         callee: Callable[P, AsyncIterator[R] | Iterator[R]],
         /,
@@ -175,7 +170,7 @@ class Caller(Handle):
         **keywords: P.kwargs,
     ) -> Stream[R]: ...
     @overload
-    def call(
+    def call[**P, R](
         self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Coroutine[Any, Any, R]: ...
     @any_thread
@@ -210,7 +205,7 @@ class _RemoteBase:
         return f"<{type(self).__name__} {self.name}>"
 
 
-class Remote(_RemoteBase, Generic[R]):
+class Remote[R](_RemoteBase):
     """A client stub for an endpoint that returns a single result.
 
     Don't instantiate this class; use `remote` with `returns=`. You can pass a stub to `Node.call`,
@@ -242,7 +237,7 @@ class Remote(_RemoteBase, Generic[R]):
         return call
 
 
-class RemoteStream(_RemoteBase, Generic[T]):
+class RemoteStream[T](_RemoteBase):
     """A client stub for a server-streaming endpoint.
 
     Don't instantiate this class; use `remote` with `yields=`. You can pass a stub to `Node.call`,
@@ -283,7 +278,7 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
     raises: Sequence[type[MicroosError]]
     task: bool | None
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         """Return a stub for the endpoint whose signature `function` describes."""
         service, _, endpoint = self.name.rpartition(".")
         declaration = Endpoint(
@@ -305,7 +300,7 @@ class RemoteDecorator(msgspec.Struct, frozen=True):
 
 
 @overload
-def remote(
+def remote[F: Callable[..., Any]](
     name: str,
     *,
     idempotent: bool | None = ...,
@@ -314,7 +309,7 @@ def remote(
     task: bool | None = ...,
 ) -> Callable[[F], F]: ...
 @overload
-def remote(
+def remote[T](
     name: str,
     *,
     yields: type[T],
@@ -324,7 +319,7 @@ def remote(
     task: bool | None = ...,
 ) -> RemoteStream[T]: ...
 @overload
-def remote(
+def remote[R](
     name: str,
     *,
     returns: type[R],
@@ -430,7 +425,7 @@ class CrossingTaskError(TypeError):
         )
 
 
-def in_cluster(cluster: str, callee: F) -> F:
+def in_cluster[F: Callable[..., Any]](cluster: str, callee: F) -> F:
     """Return a stub whose calls go to one cluster, as if each of them had the option `cluster`.
 
     Use it where there is no place for that option: to call a generated client's function directly,

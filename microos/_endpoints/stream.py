@@ -15,7 +15,7 @@ Threads: one at a time, in the event loop that runs the call.
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from inspect import isasyncgen
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base.process import forks
 from microos._kernel.calls.outgoing import CallerStreams
@@ -26,13 +26,11 @@ from microos._kernel.execution.portal.proxy import Adapter
 from microos._kernel.execution.scheduler import BackgroundTask, TaskScheduler, TrioScheduler
 from microos.errors import RejectedError, RemoteError, UnavailableError, UncertainError
 
-T = TypeVar("T")
-
 StartCall = Callable[[], Awaitable[Any]]
 """A function that performs the underlying call and returns when the stream has ended."""
 
 
-class Stream(ClosableIterator[T]):
+class Stream[T](ClosableIterator[T]):
     """The results of a server-streaming call, as an async iterator and async context manager.
 
     Don't instantiate this class; `Node.call` returns a `Stream` for endpoints whose handler is a

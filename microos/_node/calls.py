@@ -13,7 +13,7 @@ from collections.abc import (
 )
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -31,8 +31,6 @@ from microos.discovery._discovery import Discovery
 from microos.router._calls.middleware import filter_middleware
 from microos.router._routing import Routing
 from microos.router._selection import InstanceSelector
-
-T = TypeVar("T")
 
 
 class CallStarter:
@@ -183,7 +181,7 @@ class CallStarter:
         response = await call(contract.encoded, (body,), timeout, key, only)
         return response.decode(contract)
 
-    def _receiver(self, scheduler: Scheduler, name: str, codec: Codec[T]) -> ItemReceiver[T]:
+    def _receiver[T](self, scheduler: Scheduler, name: str, codec: Codec[T]) -> ItemReceiver[T]:
         """Return the caller's end of the items that an endpoint yields."""
         return ItemReceiver[T](
             name,

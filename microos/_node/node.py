@@ -11,7 +11,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Any, overload
 
 import trio
 
@@ -67,11 +67,6 @@ from microos.trace._traces import TraceExporter, Traces
 if TYPE_CHECKING:
     from microos._kernel.calls.incoming import IncomingCall
     from microos.task._workers.worker import TaskWorker
-
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 
 class Node(NodeHandle):
@@ -173,7 +168,7 @@ class Node(NodeHandle):
 
     # A `ParamSpec` can't be combined with further keywords, so options need overloads of their own.
     @overload
-    def call(
+    def call[**P, R](
         self,
         callee: Callable[P, Coroutine[Any, Any, R]],
         /,
@@ -181,7 +176,7 @@ class Node(NodeHandle):
         **keywords: P.kwargs,
     ) -> Coroutine[Any, Any, R]: ...
     @overload
-    def call(  # type: ignore[overload-overlap]
+    def call[**P, R](  # type: ignore[overload-overlap]
         self,
         callee: Callable[P, AsyncIterator[R] | Iterator[R]],
         /,
@@ -189,7 +184,7 @@ class Node(NodeHandle):
         **keywords: P.kwargs,
     ) -> Stream[R]: ...
     @overload
-    def call(
+    def call[*Arguments, R](
         self,
         callee: Callable[[*Arguments], Coroutine[Any, Any, R]],
         /,
@@ -203,7 +198,7 @@ class Node(NodeHandle):
         fallback: Fallback = ...,
     ) -> Coroutine[Any, Any, R]: ...
     @overload
-    def call(  # type: ignore[overload-overlap]
+    def call[*Arguments, R](  # type: ignore[overload-overlap]
         self,
         callee: Callable[[*Arguments], AsyncIterator[R] | Iterator[R]],
         /,
@@ -217,7 +212,7 @@ class Node(NodeHandle):
         fallback: Fallback = ...,
     ) -> Stream[R]: ...
     @overload
-    def call(
+    def call[*Arguments, R](
         self,
         callee: Callable[[*Arguments], R],
         /,
@@ -231,7 +226,7 @@ class Node(NodeHandle):
         fallback: Fallback = ...,
     ) -> Coroutine[Any, Any, R]: ...
     @overload
-    def call(
+    def call[**P, R](
         self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Coroutine[Any, Any, R]: ...
     @any_thread  # type: ignore[misc]  # mypy can't match `*Arguments` against `Any`.
@@ -348,7 +343,7 @@ class Node(NodeHandle):
         return await in_node(messages.publish(topic, data))
 
     @overload
-    def subscribe(
+    def subscribe[T](
         self, *patterns: str, type: type[T], group: str = ...
     ) -> microos.event.MessageReader[T]: ...
     @overload

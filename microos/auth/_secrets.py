@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -30,8 +30,6 @@ HASHES_MAX = 2
 
 PROXY_WARNING_INTERVAL = 60.0
 """Seconds between warnings about an untrusted proxy, because anyone can provoke them."""
-
-T = TypeVar("T")
 
 
 class AccountCredentials(msgspec.Struct, frozen=True):
@@ -221,7 +219,7 @@ class SecretChecker:
             self._guesses.record_failure(name, client, self._clock.now())
             return False
 
-    async def _run_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _run_in_thread[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread."""
         result: T = await self._kernel.runtime.work(partial(function, *arguments))
         return result

@@ -12,7 +12,7 @@ environment variables and overrides (`_resolver.py`).
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -40,8 +40,6 @@ from microos.config._secrets import (
     SecretsMode,
 )
 from microos.config._value import ConfigErrorDetail, ConfigValue, DeclaredValues
-
-T = TypeVar("T")
 
 CHECK_TIMEOUT = 1.0
 """Seconds that `Config.check` waits for each node by default."""
@@ -252,7 +250,7 @@ class Config(Handle):
         )
 
     @any_thread
-    def value(self, path: str, type: type[T], *, namespace: str | None = None) -> ConfigValue[T]:
+    def value[T](self, path: str, type: type[T], *, namespace: str | None = None) -> ConfigValue[T]:
         """Return a typed handle that validates the value at `path`.
 
         Args:

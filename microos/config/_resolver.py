@@ -6,7 +6,7 @@ notifies a document's watchers whenever the document changes in any layer.
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from microos._base import limits
 from microos._base.telemetry.log_record import log_event
@@ -36,8 +36,6 @@ from microos.raft.composite import StateMachineRestored
 
 if TYPE_CHECKING:
     from microos.config._loading import ConfigSources
-
-T = TypeVar("T")
 
 
 class ConfigResolver:
@@ -298,7 +296,7 @@ class ConfigResolver:
 
     # Watches.
 
-    def watch(
+    def watch[T](
         self,
         path: str,
         namespaces: Namespaces,

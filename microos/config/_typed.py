@@ -11,7 +11,7 @@ from datetime import timedelta
 from enum import Enum
 from itertools import repeat
 from types import NoneType
-from typing import Any, Literal, TypeVar, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
@@ -35,8 +35,6 @@ from microos.config._unsettled import (
     unsettled_of,
 )
 
-T = TypeVar("T")
-
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False, **BOOLEAN_WORDS}
 
 
@@ -44,7 +42,7 @@ class _UnsettledError(Exception):
     """The declared type doesn't settle the `Unsettled` in the argument."""
 
 
-def convert_to_declared(path: str, plain: Any, codec: Codec[T]) -> T:
+def convert_to_declared[T](path: str, plain: Any, codec: Codec[T]) -> T:
     """Convert plain data to the declared type.
 
     Raises:

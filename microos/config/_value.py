@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -46,8 +46,6 @@ from microos.config._secrets import (
 from microos.config._typed import convert_to_declared
 from microos.errors import MicroosError, RejectedError
 from microos.gossip.members import GossipMember
-
-T = TypeVar("T")
 
 
 class ConfigErrorDetail(msgspec.Struct, frozen=True):
@@ -132,7 +130,7 @@ class _ValueUpdateTarget(msgspec.Struct, frozen=True):
         return max(0.0, deadline - self._kernel.runtime.clock.now())
 
 
-class ConfigValue(Handle, Generic[T]):
+class ConfigValue[T](Handle):
     """A typed handle to a config value. Don't instantiate it; call `Config.value`.
 
     Numbers, booleans and durations can also be given as strings, such as `"100"`, `"true"` and
@@ -385,7 +383,7 @@ class DeclaredValues:
         self._declared: deque[ConfigValue[Any]] = deque(maxlen=limits.CONFIG_VALUES)
         kernel.calls.serve(CHECK_ENDPOINT, self._serve_validation)
 
-    def declare(self, path: str, of: type[T], namespaces: Namespaces) -> ConfigValue[T]:
+    def declare[T](self, path: str, of: type[T], namespaces: Namespaces) -> ConfigValue[T]:
         """Return the handle for a path and type."""
         try:
             return self._cached(path, of, namespaces)
@@ -455,7 +453,7 @@ class DeclaredValues:
         return encode(errors)
 
 
-async def update_unchecked(
+async def update_unchecked[T](
     handle: ConfigValue[T], change: Callable[[T], T], timeout: float, run: Executor = run_inline
 ) -> T:
     """Like `ConfigValue.update`, but without authorization, for microos's own changes."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 import msgspec
 import trio
@@ -48,7 +48,6 @@ from microos.task._client.store import TaskStore
 if TYPE_CHECKING:
     from microos.db._serving.service import Assignments, ServedDatabase
 
-T = TypeVar("T")
 
 DISCOVERY_TIMEOUT = 1.0
 """Seconds to wait for gossip about a database that another node has just started serving."""
@@ -172,7 +171,7 @@ class Databases(Handle):
         """The outboxes whose relay has been started, by `ApplicationOutbox.name`."""
 
     @overload
-    def table(self, name: str, type: type[T], *, database: str) -> Table[T]: ...
+    def table[T](self, name: str, type: type[T], *, database: str) -> Table[T]: ...
     @overload
     def table(self, name: str, type: Any = Any, *, database: str) -> Table[Any]: ...
     @any_thread
@@ -193,7 +192,7 @@ class Databases(Handle):
         return Table(name, type, partial(self._call, database), self._events)
 
     @in_caller
-    async def _call(
+    async def _call[T](
         self,
         database: str,
         function: str,

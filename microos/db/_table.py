@@ -13,7 +13,7 @@ from datetime import date, datetime
 from enum import Enum
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -43,8 +43,6 @@ from microos.event._topic import check_publishable
 from microos.event._topic_handle import outbox_record
 from microos.kv._iterators import Scan
 
-T = TypeVar("T")
-
 Call = Callable[..., Any]
 """Calls a database endpoint, given its name, a result decoder, the arguments and a timeout."""
 
@@ -57,7 +55,7 @@ _none: Decoder[None] = Decoder(None)
 _search_response: Decoder[SearchResponse] = Decoder(SearchResponse)
 
 
-class Record(msgspec.Struct, Generic[T], frozen=True):
+class Record[T](msgspec.Struct, frozen=True):
     """A value that was read from a table, along with its ID, version and timestamps.
 
     Example:
@@ -83,7 +81,7 @@ class Record(msgspec.Struct, Generic[T], frozen=True):
     """When the record expires, in Unix time, or None if it has no TTL."""
 
 
-class Page(list[Record[T]]):
+class Page[T](list[Record[T]]):
     """One page of search results: a list of `Record` objects with a cursor for the next page.
 
     Example:
@@ -107,7 +105,7 @@ class Page(list[Record[T]]):
     """
 
 
-class Table(Handle, Generic[T]):
+class Table[T](Handle):
     """A handle to a database table whose records all have the same type.
 
     Don't instantiate this class; call `Databases.table`. Reads can be cancelled without side

@@ -10,7 +10,7 @@ subscribers (`event/_messages/transient.py`) and at least once to each consumer 
 from collections.abc import Mapping, Sequence
 from copy import copy
 from math import inf
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from microos._base import limits
 from microos._base.failures.exceptions import MultiStepChange
@@ -51,8 +51,6 @@ from microos.event._topic import (
 from microos.event._topic_handle import DelayStore, Topic
 from microos.event._writer import TIMEOUT
 
-T = TypeVar("T")
-
 
 class Events(Handle):
     """The cluster's durable event log, available as `node.events`.
@@ -83,7 +81,7 @@ class Events(Handle):
         self._codec = UNTYPED
 
     @overload
-    def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
+    def topic[T](self, topic: str, type: type[T]) -> Topic[T]: ...
     @overload
     def topic(self, topic: str, type: Any = Any) -> Topic[Any]: ...
     @any_thread

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from microos._base.security.access import actor
 from microos._base.telemetry.log_record import log_event
@@ -34,8 +34,6 @@ from microos.event._topic import (
     may_read,
     require_subscribable,
 )
-
-T = TypeVar("T")
 
 BARRIER_TIMEOUT = 5.0
 """Seconds to wait for a quorum to confirm where the log ends."""
@@ -114,7 +112,7 @@ class StoreReads:
         """Return where to go on if a position is another log's. This outlasts any outage."""
         return await self._outlasting_outages(partial(self._last_shared, after))
 
-    async def _outlasting_outages(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def _outlasting_outages[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 return await operation()
@@ -228,7 +226,7 @@ class StoreReads:
         )
 
 
-class EventReader(ClosableIterator[Event[T]]):
+class EventReader[T](ClosableIterator[Event[T]]):
     """An async iterator over the events on a topic, as returned by `Topic.subscribe`.
 
     The iterator waits for new events indefinitely, and keeps retrying while the event store is

@@ -4,7 +4,7 @@ Threads: any.
 """
 
 from functools import lru_cache
-from typing import Annotated, Any, Generic, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -16,8 +16,6 @@ from microos._base.values import Codec
 from microos._base.values.secrets import without_marker
 from microos.errors import RejectedError
 from microos.event._topic import DEAD_LETTER_SUFFIX
-
-T = TypeVar("T")
 
 PARTITIONS = 64
 """The number of partitions in a consumer group. It must never change for an existing cluster."""
@@ -44,7 +42,7 @@ SPAN_HEADERS_AT = 25
 _Text = Annotated[str, msgspec.Meta(max_length=limits.EVENT_STRING_LENGTH)]
 
 
-class Event(msgspec.Struct, Generic[T], frozen=True):
+class Event[T](msgspec.Struct, frozen=True):
     """A durable event, consisting of a value and the attributes stored with it.
 
     Searches and subscriptions return `Event` objects. A durable handler can also receive the event
@@ -250,7 +248,7 @@ def _is_json_content_type(content_type: str) -> bool:
     return is_json(media_type(content_type))
 
 
-def decode_event(stored: StoredEvent, codec: Codec[T]) -> Event[T]:
+def decode_event[T](stored: StoredEvent, codec: Codec[T]) -> Event[T]:
     """Decode a stored event. If the codec is untyped, a malformed value is returned as bytes.
 
     Raises:

@@ -4,7 +4,7 @@ Threads: any.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -23,8 +23,6 @@ from microos.event._reader import EventReader, StoreReads
 from microos.event._record import EventRecord
 from microos.event._writer import EventWriter
 
-T = TypeVar("T")
-
 
 class DelayStore(Protocol):
     """Keeps delayed events until they are due. `task/_leader/delayed_events.py` implements it."""
@@ -36,7 +34,7 @@ class DelayStore(Protocol):
         """Store events for the leader to publish at a Unix time, and return their IDs."""
 
 
-class Topic(Handle, Generic[T]):
+class Topic[T](Handle):
     """A typed handle for publishing and subscribing to durable events on one topic.
 
     Don't instantiate this class; call `Events.topic`. If you cancel `publish` or `publish_many`,
@@ -289,7 +287,7 @@ class Topic(Handle, Generic[T]):
         return EventReader(self._reads, event_filter, self._codec, after=start)
 
 
-def checked_record(
+def checked_record[T](
     topic: Topic[T], value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
 ) -> EventRecord:
     """Validate and authorize an event without publishing it."""
@@ -299,7 +297,7 @@ def checked_record(
     return writer.record(topic.name, value, key, id, metadata, content_type, codec=topic._codec)
 
 
-def outbox_record(
+def outbox_record[T](
     topic: Topic[T], value: T, key: str, id: str, metadata: Mapping[str, str], content_type: str
 ) -> EventRecord:
     """Validate, authorize and trace an event that an outbox will publish later."""

@@ -8,14 +8,12 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import trio
 
 from microos._admin.web.shares import Shares
-
-T = TypeVar("T")
 
 QUEUE_TIMEOUT = 10.0
 """Seconds that a request may wait for a pool.
@@ -126,7 +124,7 @@ class RequestThreads(RequestPool):
     overloaded, which is just when its operator needs the console and the metrics.
     """
 
-    async def run(self, caller: str, function: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, caller: str, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function in a worker thread. This raises the same errors as `take`."""
         await self.take(caller)
         try:

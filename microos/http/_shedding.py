@@ -19,7 +19,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -39,8 +39,6 @@ from microos.http._listen_queue import HARMLESS_WAIT, ListenQueue, Wait
 from microos.http._request_wait import ProxyClock, has_hung_up, socket_of, wait_in_kernel
 from microos.http._shared_queue import RouteLatency, SharedQueue
 from microos.trace._web import METHODS, SHED_SCOPE_KEY, Message
-
-_View = TypeVar("_View")
 
 ROUTES_MAX = 4096
 """Beyond this many routes, the oldest is forgotten, since a visitor can make up a `target`."""
@@ -65,7 +63,7 @@ REJECTION = error_response(
 )
 
 
-def shedding_exempt(view: _View) -> _View:
+def shedding_exempt[View](view: View) -> View:
     """Exempt a web route from load shedding, and return it.
 
     Use this for a route that must be served however late, such as a payment provider's webhook, or

@@ -5,13 +5,11 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base.security.access import RESERVED_PREFIXES
 from microos.integrations._frameworks import process_node
 from microos.kv._arguments import require_bucket_name
-
-_T = TypeVar("_T")
 
 HASHED = "sha256:"
 
@@ -31,7 +29,7 @@ def require_usable_name(bucket: Any) -> None:
     require_bucket_name(bucket)
 
 
-def run_with_node(operation: Callable[[Any], _T]) -> _T:
+def run_with_node[T](operation: Callable[[Any], T]) -> T:
     """Call `operation` with the process's node, even from the thread that runs an event loop.
 
     Django's `cache_page` and slowapi call their synchronous backends on the event loop. A Redis
@@ -43,7 +41,7 @@ def run_with_node(operation: Callable[[Any], _T]) -> _T:
     return outside_event_loop(lambda: operation(process_node()))
 
 
-def outside_event_loop(run: Callable[[], _T]) -> _T:
+def outside_event_loop[T](run: Callable[[], T]) -> T:
     """Call `run`, in another thread if this one runs an event loop."""
     if asyncio._get_running_loop() is None:
         return run()

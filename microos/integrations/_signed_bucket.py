@@ -9,13 +9,11 @@ import hmac
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base import limits
 from microos.integrations._buckets import run_with_node
 from microos.kv._bucket import DELETE_KEY
-
-_T = TypeVar("_T")
 
 _SALT = b"microos.integrations"
 """Keeps these signatures apart from any others that the application makes with its secret."""
@@ -137,7 +135,7 @@ class SignedBucket:
             return False
         return True
 
-    def _run(self, operation: Callable[[Any], _T]) -> _T:
+    def _run[T](self, operation: Callable[[Any], T]) -> T:
         return run_with_node(lambda node: operation(node.kv.bucket(self.name, **self._options)))
 
     def _sign(self, key: str, payload: bytes) -> bytes:

@@ -9,7 +9,7 @@ Channels calls the layer from any thread and event loop, including the short-liv
 
 import re
 from collections.abc import Coroutine, Mapping
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from microos._base.concurrency import shared_state
 from microos._base.python.exports import dir_of_exports
@@ -31,7 +31,6 @@ except ImportError as error:
 __all__ = ["MicroosChannelLayer"]
 __dir__ = dir_of_exports(globals())
 
-_T = TypeVar("_T")
 
 _OPTIONS = "prefix, expiry, group_expiry, capacity, channel_capacity and timeout"
 
@@ -218,8 +217,8 @@ class MicroosChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             return self._mailboxes
 
 
-async def _in_node(boxes: Mailboxes, coroutine: Coroutine[Any, Any, _T]) -> _T:
-    result: _T = await run_from_any_loop(boxes.portal, coroutine)
+async def _in_node[T](boxes: Mailboxes, coroutine: Coroutine[Any, Any, T]) -> T:
+    result: T = await run_from_any_loop(boxes.portal, coroutine)
     return result
 
 

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from math import inf
-from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
+from typing import Any, Literal, NamedTuple, overload
 
 import msgspec
 
@@ -70,10 +70,6 @@ from microos.ring.entry import (
 from microos.ring.messages import AMOUNT_MAX
 from microos.ring.scan import ScanPage
 
-K = TypeVar("K", bound=str | bytes)
-T = TypeVar("T")
-R = TypeVar("R")
-
 ConsistencyLevel = Literal["one", "quorum"]
 """How many replicas must respond to an operation: any one (`"one"`) or a majority (`"quorum"`)."""
 
@@ -83,7 +79,7 @@ TIMEOUT_MAX = 1e9
 """Timeouts are clamped to this many seconds so that they fit into message fields."""
 
 
-class Item(msgspec.Struct, Generic[T], frozen=True):
+class Item[T](msgspec.Struct, frozen=True):
     """A stored value with its version and remaining TTL, as returned by `Bucket.read`.
 
     Example:
@@ -122,7 +118,7 @@ class _KeyAbsentError(Exception):
     """Aborts an update because the key doesn't exist."""
 
 
-class Bucket(Handle, Generic[T]):
+class Bucket[T](Handle):
     """A namespace of keys in the key-value store, whose values all have type `T`.
 
     Don't instantiate this class directly; call `node.kv.bucket`. Keys are strings (stored as UTF-8)
@@ -237,7 +233,7 @@ class Bucket(Handle, Generic[T]):
         return entry is not None and not is_tombstone(entry)
 
     @in_caller
-    async def get_many(
+    async def get_many[K: str | bytes](
         self,
         keys: Collection[K],
         *,
@@ -277,7 +273,7 @@ class Bucket(Handle, Generic[T]):
         return {key: self._decode_value(key, data) for key, data in encoded_values}
 
     @in_caller
-    async def _read_values(
+    async def _read_values[K: str | bytes](
         self, names: Mapping[K, bytes], consistency_one: bool, wait: float
     ) -> list[tuple[K, bytes]]:
         """Return the keys that exist, each with its encoded value."""
@@ -510,7 +506,7 @@ class Bucket(Handle, Generic[T]):
             del data  # A rejection's traceback leads here.
 
     @in_caller
-    async def put_many(
+    async def put_many[K: str | bytes](
         self,
         values: Mapping[K, T],
         *,
@@ -552,7 +548,7 @@ class Bucket(Handle, Generic[T]):
             del entries  # A rejection's traceback leads here.
 
     @in_caller
-    async def _write_many(
+    async def _write_many[K: str | bytes](
         self,
         entries: Mapping[K, BulkWrite],
         ttl_ms: int,
@@ -626,7 +622,7 @@ class Bucket(Handle, Generic[T]):
             return await turn.write(0, send)
 
     @in_caller
-    async def delete_many(
+    async def delete_many[K: str | bytes](
         self,
         keys: Collection[K],
         *,

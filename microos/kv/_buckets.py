@@ -4,7 +4,7 @@ Threads: node only.
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from microos._kernel.kernel import Kernel
 from microos.errors import RejectedError
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from microos.kv._engines.bucket import BucketEngines
     from microos.kv._engines.markers import BucketMarkers
 
-T = TypeVar("T")
 
 CACHE_SAMPLE = 16
 """How many of a bucket's keys are read to find out whether it is a cache."""
@@ -84,14 +83,14 @@ class Buckets:
             evict=evict,
         )
 
-    def internal(
+    def internal[T](
         self, name: str, type: type[T], ttl: float | None = None, *, evict: bool = False
     ) -> Bucket[T]:
         """Return one of the platform's own buckets, which applications can't open. Threads: any."""
         options = BucketOptions(name, type, ttl, "quorum", self.timeout)
         return self._ring_bucket(InternalBucket, options, evict=evict)
 
-    def internal_durable(
+    def internal_durable[T](
         self, name: str, type: type[T], ttl: float | None = None, resource: str = ""
     ) -> InternalDurableBucket[T]:
         """Like `internal`, for a bucket in the Raft log. Threads: any."""

@@ -7,19 +7,19 @@ Threads: any.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from microos._base import limits
 from microos.errors import LimitError, MicroosError, UncertainError
 from microos.ring.entry import is_tombstone, value_of
 
-K = TypeVar("K", bound=str | bytes)
-
 BulkWrite = tuple[bytes, bytes | None]
 """A key and its encoded value, or None to delete the key."""
 
 
-def values_of(keys: Iterable[K], entries: Iterable[bytes | None]) -> list[tuple[K, bytes]]:
+def values_of[K: str | bytes](
+    keys: Iterable[K], entries: Iterable[bytes | None]
+) -> list[tuple[K, bytes]]:
     """Pair the keys that exist with their encoded values."""
     return [
         (key, value_of(entry))
@@ -54,7 +54,7 @@ def batches(
             size = 0
 
 
-def raise_bulk_failure(
+def raise_bulk_failure[K: str | bytes](
     bucket: str, writes: Sequence[BulkWrite], failed: Mapping[K, MicroosError]
 ) -> NoReturn:
     """Raise one error that accounts for all of the `writes` that have failed."""

@@ -5,7 +5,7 @@ Threads: node only.
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from microos._base import limits
 from microos._base.timing.backoff import Backoff
@@ -24,10 +24,6 @@ from microos.ring.entry import (
 )
 from microos.ring.scan import ScanPage
 
-K = TypeVar("K")
-S = TypeVar("S")
-T = TypeVar("T")
-
 WATCH_RETRY_DELAY = 0.5
 """Seconds between a watch's retries while the key's replicas are unreachable."""
 
@@ -35,7 +31,7 @@ REREAD_BACKOFF = Backoff(0.005, WATCH_RETRY_DELAY)
 """Delay before a watch rereads a key whose latest write has not reached a quorum yet."""
 
 
-class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
+class Scan[K, T](ClosableIterator[tuple[K, T]]):
     """An async iterator over key-value pairs, as returned by `Bucket.scan`.
 
     Don't instantiate this class directly. The iterator fetches one page of keys at a time, so you
@@ -227,7 +223,7 @@ def watched_state(entry: bytes | None) -> tuple[bytes, bytes]:
     return visible_version_of(entry), value_of(entry)
 
 
-class KeyWatch(ClosableIterator[S]):
+class KeyWatch[S](ClosableIterator[S]):
     """An async iterator over the successive states of a key, as returned by `Bucket.watch`.
 
     Don't instantiate this class directly. The iterator yields the key's current state first, and

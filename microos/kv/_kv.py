@@ -5,7 +5,7 @@ Threads: node only.
 
 from functools import lru_cache
 from inspect import isclass
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
@@ -25,8 +25,6 @@ from microos.kv._memory.handover import INTERNAL_PREFIX
 from microos.kv._memory.losses import DataLoss, DataLossStateMachine
 from microos.ring.epochs import DecommissionOwners
 from microos.ring.ring import Ring
-
-T = TypeVar("T")
 
 HANDLES_KEPT = 32
 """The number of bucket handles that a node keeps for reuse."""
@@ -105,7 +103,7 @@ class Kv(Handle):
         )
 
     @overload
-    def bucket(
+    def bucket[T](
         self,
         name: str,
         type: type[T],

@@ -23,7 +23,7 @@ from functools import lru_cache, partial
 from logging.handlers import QueueHandler
 from os import register_at_fork
 from types import ModuleType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import trio
@@ -51,8 +51,6 @@ from microos.log._logger import StructuredMessage
 from microos.log._output import BackgroundHandler, resume_logging, uninstall
 from microos.log._recent import recent
 from microos.log._reconfiguration import LastingHandler, guard_configuration
-
-T = TypeVar("T")
 
 DATAGRAM_MAX = 1 << 20
 """The size that we ask for the socket buffer in which a task's own forks leave their records."""
@@ -88,7 +86,7 @@ def handler_keys() -> frozenset[LogKey]:
     return frozenset(key for each in all_loggers() for key in _keyed(each, each.handlers))
 
 
-def _keyed(logger: logging.Logger, parts: Iterable[T]) -> dict[LogKey, T]:
+def _keyed[T](logger: logging.Logger, parts: Iterable[T]) -> dict[LogKey, T]:
     """Return a logger's handlers or filters by their keys."""
     keyed = {}
     counts: Counter[str] = Counter()

@@ -10,7 +10,6 @@ Every step has a timeout and none needs a quorum. Whatever couldn't be read is r
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 from msgspec import Raw
@@ -55,7 +54,6 @@ SCRAPED = "scraped"
 SCRAPED_TTL = 300.0
 """Seconds without a scrape after which Prometheus no longer connects a sample with the last."""
 
-T = TypeVar("T")
 
 _decode_hashes: Decoder[list[int]] = Decoder(list[int])
 
@@ -202,7 +200,7 @@ class MetricGathering:
         self._states[name] = has_succeeded
         return has_succeeded
 
-    async def _try(
+    async def _try[T](
         self, deadline: float, step: Callable[..., Awaitable[T]], *arguments: object
     ) -> T | None:
         """Run a step with this node's own authority. Return None if it fails or times out."""

@@ -12,7 +12,7 @@ A value that wasn't measured is None, never 0.
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from functools import cached_property
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -54,7 +54,6 @@ ARCHIVED_KINDS: tuple[CallKind, ...] = ("rpc", "attempt", "http", "kv", "commit"
 BATCH_AGE_MAX = 300
 """Seconds after which a batch is discarded, so that the archive can forget that it has seen it."""
 
-K = TypeVar("K", bound=Hashable)
 
 CallKind = Literal["rpc", "attempt", "handler", "http", "kv", "commit"]
 
@@ -420,7 +419,9 @@ class ClusterTraffic:
                 if is_due and not archived.contains(sender, batch):
                     yield sender.caller, batch.point
 
-    def group_by(self, key: Callable[[str, str, str], K | None]) -> dict[K, CallSeries]:
+    def group_by[K: Hashable](
+        self, key: Callable[[str, str, str], K | None]
+    ) -> dict[K, CallSeries]:
         """Group the calls by a key, and return one series per group.
 
         Args:

@@ -8,7 +8,7 @@ exception halts the node, because stopping a replica is safer than letting it di
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import Generic, Protocol, TypeVar, get_args
+from typing import Protocol, get_args
 
 import msgspec
 
@@ -17,10 +17,6 @@ from microos._base.failures.exceptions import error_from_name, public_error_name
 from microos._base.types import SessionId
 from microos.errors import MicroosError, RemoteProtocolError
 from microos.raft.entry import CommandStamp
-
-C = TypeVar("C")
-R = TypeVar("R")
-S = TypeVar("S")
 
 
 class CommandRejected(msgspec.Struct, frozen=True, array_like=True, tag=0):
@@ -119,7 +115,7 @@ class StateMachine(Protocol):
         """Assert all invariants."""
 
 
-class TypedStateMachine(ABC, Generic[C, R, S]):
+class TypedStateMachine[C, R, S](ABC):
     """Base class of the built-in state machines, which handles encoding and decoding for them.
 
         class Counter(TypedStateMachine[Add | Reset, Total, CounterState]): ...

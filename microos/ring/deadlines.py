@@ -20,15 +20,12 @@ Threads: one at a time, like the `StoreCore` that runs it.
 
 from heapq import heapify, heappop, heappush
 from math import ceil, inf
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
 
 BUCKETS_MIN = 64
 """Empty buckets are only swept once there are at least this many buckets."""
 
 
-class DeadlineQueue(Generic[K]):
+class DeadlineQueue[K]:
     """A set of keys with deadlines, bucketed by the tick in which they expire.
 
     Args:

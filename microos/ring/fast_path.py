@@ -31,7 +31,7 @@ Threads: one at a time, like the `StoreCore` that runs it.
 from collections import deque
 from collections.abc import Iterator, Mapping
 from math import inf
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -63,8 +63,6 @@ from microos.ring.quorum import quorum_size
 from microos.ring.replica import ABSTENTION_HEAD, Abstention, Replica
 from microos.ring.ring import ReplicaOwner, ReplicaSet
 from microos.ring.slot_transfer import RingResponseHandler
-
-W = TypeVar("W")
 
 WRITE_FALLBACK_DELAY = 0.25
 """Seconds that a write waits for acknowledgments before falling back to the slow path. The delay
@@ -224,7 +222,7 @@ class UnsentBatch(msgspec.Struct, gc=False):
     """The number of reads, from the start of `items`, that need the entry and not only its head."""
 
 
-class FastPathBatcher(Generic[W]):
+class FastPathBatcher[W]:
     """Base class that batches one loop iteration's requests by owner.
 
     Args:

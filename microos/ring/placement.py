@@ -37,7 +37,7 @@ import functools
 from collections.abc import Iterable, Mapping, Sequence
 from fractions import Fraction
 from math import ceil
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from microos._base import limits
 from microos._base.encoding.hashing import xxh3
@@ -50,7 +50,6 @@ SEED = 0x6D6F7331
 CAP_PERCENT = 110
 _CAP = Fraction(CAP_PERCENT, 100)
 
-K = TypeVar("K")
 
 TopologyPath = tuple[str, ...]
 """A path in the topology tree: a prefix of `(region, zone, host, node)`."""
@@ -288,7 +287,7 @@ def _path(member: RingMember) -> TopologyPath:
     return member.region or member.domain, member.domain, member.host, member.node_id
 
 
-def split_by_weight(
+def split_by_weight[K](
     weights: Mapping[K, int], total: Fraction, ceiling: Fraction
 ) -> dict[K, Fraction]:
     """Split `total` by weight, capping each part at `ceiling` and redistributing the excess."""

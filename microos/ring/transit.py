@@ -39,7 +39,7 @@ Threads: one at a time, like the `StoreCore` that runs it.
 from collections import OrderedDict
 from collections.abc import Callable
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import force_setattr, replace
@@ -60,8 +60,6 @@ from microos.ring.messages import (
     RingResponse,
 )
 from microos.ring.version_clock import VersionClock
-
-M = TypeVar("M", bound=RingRequest | RingResponse)
 
 LATE_MS = 1000
 """The delay, in milliseconds, beyond which a message may be rejected. This threshold must exceed
@@ -99,12 +97,14 @@ class TransitClock:
         self._peers: OrderedDict[NodeId, _PeerClock] = OrderedDict()
         """The senders, starting with the one that we haven't heard from for longest."""
 
-    def sending(self, message: M, now: float) -> M:
+    def sending[M: RingRequest | RingResponse](self, message: M, now: float) -> M:
         """Timestamp a new message, and return it."""
         force_setattr(message, "sent", self._uptime_ms(now))
         return message
 
-    def received(self, message: M, sender: NodeId, now: float, timeout_ms: float = inf) -> M | None:
+    def received[M: RingRequest | RingResponse](
+        self, message: M, sender: NodeId, now: float, timeout_ms: float = inf
+    ) -> M | None:
         """Return the message with its transit time deducted from its TTLs, or None to drop it.
 
         Args:
@@ -176,7 +176,7 @@ def _is_write_that_expired(message: RingRequest | RingResponse, delay: int) -> b
     return any(ttl <= delay for ttl in _ttls(message))
 
 
-def _deduct(message: M, delay: int) -> M:
+def _deduct[M: RingRequest | RingResponse](message: M, delay: int) -> M:
     """Deduct `delay` milliseconds from a message's TTLs."""
     # In wire format, a TTL is an expiry on a clock that started at 0 when the message was sent.
     is_read = isinstance(message, ReplicaResponse | CoordinateResponse | MultiReadResponse)

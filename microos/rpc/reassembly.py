@@ -16,13 +16,10 @@ shared.
 from enum import Enum
 from functools import cache
 from io import BytesIO
-from typing import Generic, TypeVar
 
 from microos._base import limits
 from microos.errors import RemoteProtocolError
 from microos.rpc.messages import CallFrame, ChunkFrame, ResponseFrame
-
-FirstFrame = TypeVar("FirstFrame", CallFrame, ResponseFrame)
 
 MMAP_THRESHOLD_MAX = 8 * limits.MIB
 """The highest threshold that we ask for. glibc then keeps up to twice as much free memory."""
@@ -47,7 +44,7 @@ class ReassemblyTotal:
     size_bytes = 0
 
 
-class BodyReassembler(Generic[FirstFrame]):
+class BodyReassembler[FirstFrame: (CallFrame, ResponseFrame)]:
     """Buffers partially received call or response bodies, together with their first frames."""
 
     def __init__(self, total: ReassemblyTotal) -> None:

@@ -5,7 +5,7 @@ Threads: any. Its state is in context variables.
 
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -14,8 +14,6 @@ from microos._kernel.execution.current_node import hosting_node
 from microos._kernel.execution.handle import HandlerDeadline, current_deadline
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.execution.portal.threads import after_abandoned
-
-T_co = TypeVar("T_co", covariant=True)
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -62,7 +60,7 @@ class Call(msgspec.Struct, frozen=True):
     """The ID of the calling node, taken from the connection."""
 
 
-class Resource(Generic[T_co]):
+class Resource[T_co]:
     """The value that a `Service.lifespan` hook yields, such as a connection pool.
 
     Don't instantiate this class; `Service.lifespan` returns it. Every node that hosts the service

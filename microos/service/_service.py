@@ -33,7 +33,7 @@ from inspect import isasyncgenfunction, isgeneratorfunction
 from math import inf
 from numbers import Real
 from types import MappingProxyType
-from typing import Any, Literal, TypeVar, Unpack, overload
+from typing import Any, Literal, Unpack, overload
 
 from microos._base import limits
 from microos._base.failures.excerpts import quoted
@@ -71,10 +71,8 @@ from microos.task._functions.context import TaskContext, task_contexts
 from microos.task._functions.function import TaskEndpoint, TaskOptions, resolve_options, takes_tick
 from microos.task._schedules.cron import CronSchedule
 
-V = TypeVar("V")
 """The value that a lifespan hook yields."""
 
-H = TypeVar("H", bound=Callable[..., Any])
 """An RPC handler."""
 
 MESSAGE_TIMEOUT = 60.0
@@ -83,13 +81,10 @@ MESSAGE_TIMEOUT = 60.0
 _EVENTS = "__microos_events__"
 """Gives a handler its service's events, because a task's child process imports only the handler."""
 
-M = TypeVar("M", bound=Callable[..., Coroutine[Any, Any, None] | None])
 """A message handler."""
 
-C = TypeVar("C", bound=Callable[[], Coroutine[Any, Any, str | None] | str | None])
 """A health check."""
 
-L = TypeVar("L", bound=Callable[..., Any])
 """A leader task."""
 
 
@@ -237,9 +232,9 @@ class Service:
         return service
 
     @overload
-    def rpc(self, handler: H, /) -> H: ...
+    def rpc[H: Callable[..., Any]](self, handler: H, /) -> H: ...
     @overload
-    def rpc(
+    def rpc[H: Callable[..., Any]](
         self,
         handler: None = None,
         /,
@@ -328,7 +323,7 @@ class Service:
             5
         """
 
-        def declare(decorated: H) -> H:
+        def declare[H: Callable[..., Any]](decorated: H) -> H:
             if scope is not None and public:
                 raise TypeError(f"{self.name}: an endpoint with a scope cannot be public")
             if scope:
@@ -372,7 +367,7 @@ class Service:
             burst = max(1, round(rate / 10))
         return RateLimit(rate=rate, burst=burst, shared=shared, wait=wait, key=key)
 
-    def on(
+    def on[M: Callable[..., Coroutine[Any, Any, None] | None]](
         self,
         *patterns: str,
         group: str = "",
@@ -507,9 +502,9 @@ class Service:
         self._events[topic] = DeclaredEvent(topic, type)
 
     @overload
-    def task(self, function: H, /) -> H: ...
+    def task[H: Callable[..., Any]](self, function: H, /) -> H: ...
     @overload
-    def task(
+    def task[H: Callable[..., Any]](
         self,
         function: None = None,
         /,
@@ -563,13 +558,13 @@ class Service:
         _check_name_option(name)
         options = self._with_task_defaults(options)
 
-        def declare(decorated: H) -> H:
+        def declare[H: Callable[..., Any]](decorated: H) -> H:
             self._add_endpoint(TaskEndpoint(self.name, decorated, name, options, raises))
             return decorated
 
         return declare if function is None else declare(function)
 
-    def cron(
+    def cron[H: Callable[..., Any]](
         self,
         expression: str,
         *,
@@ -663,9 +658,11 @@ class Service:
         return tuple(each for each in self._endpoints.values() if isinstance(each, TaskEndpoint))
 
     @overload
-    def check(self, function: C, /) -> C: ...
+    def check[C: Callable[[], Coroutine[Any, Any, str | None] | str | None]](
+        self, function: C, /
+    ) -> C: ...
     @overload
-    def check(
+    def check[C: Callable[[], Coroutine[Any, Any, str | None] | str | None]](
         self,
         function: None = None,
         /,
@@ -753,7 +750,7 @@ class Service:
 
         return declare if function is None else declare(function)
 
-    def leader_task(self, function: L) -> L:
+    def leader_task[L: Callable[..., Any]](self, function: L) -> L:
         """Declare a background task that runs on only one instance of the service at a time.
 
         The service's instances elect a leader, which runs the task. Another instance takes over if
@@ -808,7 +805,7 @@ class Service:
         self._leader_tasks[name] = LeaderTask(self.name, name, function)
         return function
 
-    def lifespan(self, function: Callable[[], AsyncIterator[V] | Iterator[V]]) -> Resource[V]:
+    def lifespan[V](self, function: Callable[[], AsyncIterator[V] | Iterator[V]]) -> Resource[V]:
         """Declare a startup and shutdown hook, which can provide a resource to the handlers.
 
         `open` runs the function up to its `yield` before it announces the node's services or runs

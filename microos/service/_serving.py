@@ -35,7 +35,7 @@ from contextlib import aclosing, closing, nullcontext
 from functools import partial
 from inspect import iscoroutinefunction
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -198,7 +198,6 @@ Proceed = Callable[[HandlerCall], Awaitable[Any]]
 Middleware = Callable[[HandlerCall, Proceed], Awaitable[Any]]
 """The signature of handler middleware. The first middleware in a list is the outermost."""
 
-D = TypeVar("D", HealthCheck, LeaderTask)
 
 ID_BYTES = 6
 """The length in bytes of the random ID that correlates a `RemoteError` with its log record."""
@@ -783,7 +782,7 @@ def bind_leader_tasks(
     return [_bind_function(task, application, threads, clock) for task in tasks]
 
 
-def _bind_function(
+def _bind_function[D: (HealthCheck, LeaderTask)](
     declared: D, application: HandlerRunner, threads: HandlerRunner, clock: Clock
 ) -> tuple[D, Function]:
     """Pair a function with a wrapper that runs it in its thread, as if it handled a call."""

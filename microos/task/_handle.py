@@ -7,9 +7,7 @@ outage or a rejection of just the last attempt is reported as `UncertainError` o
 from math import inf
 from typing import (
     Any,
-    Generic,
     NoReturn,
-    TypeVar,
 )
 
 from microos._base.encoding.codec import Decoder
@@ -64,8 +62,6 @@ from microos.task._records.record import (
 from microos.task._records.untyped import arguments_by_name, decode_untyped
 from microos.task._sagas.rejections import describe_rejection, holds_rejection
 
-R = TypeVar("R")
-
 TIMEOUT = 5.0
 """The default timeout for reads and writes, in seconds."""
 
@@ -78,7 +74,7 @@ RELAY_GRACE = 1.0
 _decode_failure: Decoder[FailureFrame] = Decoder(FailureFrame)
 
 
-class TaskHandle(Handle, Generic[R]):
+class TaskHandle[R](Handle):
     """A reference to an enqueued task, as returned by `Tasks.enqueue` and `Tasks.get`.
 
     Don't instantiate this class yourself.

@@ -12,9 +12,6 @@ from numbers import Real
 from types import NoneType
 from typing import (
     Any,
-    ParamSpec,
-    TypeVar,
-    TypeVarTuple,
     cast,
     get_args,
     overload,
@@ -86,10 +83,6 @@ from microos.task._records.record import (
 )
 from microos.task._records.summary import TasksChangedInBulk
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Arguments = TypeVarTuple("Arguments")
-
 DEPENDENCY_BYTES_MAX = 512 * limits.KIB
 """The size of a task's `after`, which must fit into a log entry together with its arguments."""
 
@@ -144,11 +137,11 @@ class Tasks(Handle):
 
     # A `ParamSpec` can't be combined with further keywords, so options need overloads of their own.
     @overload
-    async def enqueue(
+    async def enqueue[**P, R](
         self, task: Callable[P, Coroutine[Any, Any, R]], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
     @overload
-    async def enqueue(
+    async def enqueue[*Arguments, R](
         self,
         task: Callable[[*Arguments], Coroutine[Any, Any, R]],
         /,
@@ -163,7 +156,7 @@ class Tasks(Handle):
         timeout: float | None = ...,
     ) -> TaskHandle[R]: ...
     @overload
-    async def enqueue(
+    async def enqueue[*Arguments, R](
         self,
         task: Callable[[*Arguments], R],
         /,
@@ -178,7 +171,7 @@ class Tasks(Handle):
         timeout: float | None = ...,
     ) -> TaskHandle[R]: ...
     @overload
-    async def enqueue(
+    async def enqueue[**P, R](
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
     @in_caller  # type: ignore[misc]  # mypy can't match `*Arguments` against `Any`.
@@ -226,7 +219,7 @@ class Tasks(Handle):
         return await self._enqueue_with(contract, (arguments, keywords, assumed_options), **options)
 
     @in_caller
-    async def enqueue_many(
+    async def enqueue_many[*Arguments](
         self,
         task: Callable[[*Arguments], Any],
         arguments: Iterable[tuple[*Arguments]],
@@ -453,9 +446,9 @@ class Tasks(Handle):
         return handle
 
     @overload
-    def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
+    def get[R](self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
     @overload
-    def get(self, id: str, task: Callable[..., R]) -> TaskHandle[R]: ...
+    def get[R](self, id: str, task: Callable[..., R]) -> TaskHandle[R]: ...
     @overload
     def get(self, id: str, task: None = None) -> TaskHandle[Any]: ...
     @any_thread
@@ -641,11 +634,11 @@ class TaskEnqueuer(Handle):
         self._enqueue = enqueue
 
     @overload
-    async def enqueue(
+    async def enqueue[**P, R](
         self, task: Callable[P, Coroutine[Any, Any, R]], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
     @overload
-    async def enqueue(
+    async def enqueue[**P, R](
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
     @in_caller

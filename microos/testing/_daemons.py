@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from string import ascii_lowercase
 from tempfile import TemporaryDirectory
-from typing import IO, Any, ClassVar, Self, TypeVar
+from typing import IO, Any, ClassVar, Self
 
 from microos._admin.control.client import ControlClient
 from microos.errors import MicroosError
@@ -45,10 +45,8 @@ existing cluster.
 TAIL = 40
 """The number of log lines to show for each node when a test fails."""
 
-T = TypeVar("T")
 
-
-def eventually(condition: Callable[[], T], what: str, *, timeout: float = TIMEOUT) -> T:
+def eventually[T](condition: Callable[[], T], what: str, *, timeout: float = TIMEOUT) -> T:
     """Poll a condition until it is truthy, and return its value.
 
     The delay between polls grows from 20 ms to half a second, so a state that lasts only briefly

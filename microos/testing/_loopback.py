@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Coroutine, Iterator
 from contextlib import AsyncExitStack, ExitStack
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -26,13 +26,11 @@ from microos.settings import Settings
 from microos.testing._accounts import AccountAccess, Accounts, Policy, catch_up, set_up_accounts
 from microos.testing._daemons import TIMEOUT
 
-N = TypeVar("N")
-
 POLL_INTERVAL = 0.005
 """Seconds between checks of whether the nodes have discovered each other."""
 
 
-class LocalCluster(list[N], AccountAccess):
+class LocalCluster[N](list[N], AccountAccess):
     """The list of nodes that `nodes` has started. Don't instantiate this class.
 
     Example:

@@ -54,7 +54,7 @@ from inspect import isawaitable
 from itertools import count
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import anyio
 import pytest
@@ -66,8 +66,6 @@ from microos import aio, blocking
 from microos.auth import generate_secret
 from tests.support.simulator.rings import sharing_placement
 from tests.support.tuning import patient_preset
-
-T = TypeVar("T")
 
 FrontEnd = Literal["asyncio", "threads", "trio"]
 Role = Literal["client", "member"]
@@ -161,7 +159,7 @@ class App:
         """Suspend the current task or thread. To wait for something, use `eventually`."""
         await anyio.sleep(seconds)
 
-    async def gather(self, *functions: Callable[[], Awaitable[T]]) -> list[T]:
+    async def gather[T](self, *functions: Callable[[], Awaitable[T]]) -> list[T]:
         """Run functions concurrently, as tasks or threads, and return their results in order."""
         results: list[Any] = [None] * len(functions)
 
@@ -211,7 +209,7 @@ def make_app(front_end: FrontEnd, role: Role) -> App:
     return app
 
 
-def _gather_threads(*functions: Callable[[], T]) -> list[T]:
+def _gather_threads[T](*functions: Callable[[], T]) -> list[T]:
     # Daemon threads, unlike those of an executor, let the process exit after a test has hung.
     def run(function: Callable[[], T], future: Future[T]) -> None:
         try:

@@ -23,14 +23,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from textwrap import dedent
-from typing import TypeVar
 
 from tests.support.environments import environment_with
 from tests.support.processes import TIMEOUT, eventually
 from tests.support.servers.caches import running_cache
 from tests.support.servers.databases import Server
-
-T = TypeVar("T")
 
 PREAMBLE = '''\
 import os, signal, sys, time
@@ -188,7 +185,7 @@ def running_site(path: Path, source: str, *, on_redis: bool = False) -> Iterator
             print(f"--- {site.path.name}: {site.journal()[-50:]}\n{site.log[-10_000:]}")
 
 
-def on_both(path: Path, source: str, scenario: Callable[[Site], T]) -> T:
+def on_both[T](path: Path, source: str, scenario: Callable[[Site], T]) -> T:
     """Run a scenario on Celery and then on microos, and return what it returns on both."""
     with running_site(path, source, on_redis=True) as site:
         on_celery = scenario(site)

@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from microos.errors import MicroosError, UnavailableError
 from microos.testing import _daemons as daemons
@@ -16,7 +16,6 @@ __all__ = ["TIMEOUT", "Process", "Processes", "eventually", "free_port", "suspen
 
 CLUSTER = "proc"
 
-T = TypeVar("T")
 
 WITHOUT_LINUX = {"PYTHONPATH": str(Path(__file__).with_name("without_linux"))}
 """The environment in which a Python process lacks the interfaces that macOS lacks."""
@@ -47,7 +46,7 @@ class Processes(daemons.Processes):
     cluster = CLUSTER
 
 
-def persistently(attempt: Callable[[], T], what: str, *, timeout: float = TIMEOUT) -> T:
+def persistently[T](attempt: Callable[[], T], what: str, *, timeout: float = TIMEOUT) -> T:
     """Retry `attempt()` until it stops raising `MicroosError`, and return its result."""
     return eventually(lambda: (attempt(),), what, timeout=timeout)[0]
 

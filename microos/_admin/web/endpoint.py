@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 import msgspec
@@ -54,8 +54,6 @@ from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.errors import ConflictError, LimitError, RejectedError
 from microos.event import _cloud_events as cloudevents
-
-T = TypeVar("T")
 
 ABSENT_VERSION = "0"
 """The value of `if_version` that stands for a resource that doesn't exist."""
@@ -222,7 +220,7 @@ class HttpCaller(AdminCaller):
     def _access_token(self) -> str:
         return "" if self.token == OWNER else self.token
 
-    def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def wait_for[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the node's thread, and block until it has finished."""
         result: T = front_ends_of(self.node).threads.run(coroutine)
         return result

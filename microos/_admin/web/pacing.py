@@ -18,13 +18,11 @@ from collections.abc import Coroutine, Generator
 from contextlib import closing
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from microos._base.timing.clock import Clock
-
-T = TypeVar("T")
 
 SHARE = 1 / 3
 """The part of the time for which one caller's reads may stall the thread."""
@@ -54,7 +52,7 @@ class _Pace:
 _paces: trio.lowlevel.RunVar[dict[str, _Pace]] = trio.lowlevel.RunVar("paces")
 
 
-async def paced(read: Coroutine[Any, Any, T], caller: str, clock: Clock) -> T:
+async def paced[T](read: Coroutine[Any, Any, T], caller: str, clock: Clock) -> T:
     """Run a read once it is the caller's turn, and charge the caller for its stalls."""
     paces = _paces.get(None)
     if paces is None:
@@ -94,7 +92,7 @@ async def wait_for_share(caller: str, clock: Clock) -> None:
             return
 
 
-async def _timed(read: Coroutine[Any, Any, T], pace: _Pace, clock: Clock) -> T:
+async def _timed[T](read: Coroutine[Any, Any, T], pace: _Pace, clock: Clock) -> T:
     outcome = None
     while True:
         now, started = clock.now(), time.thread_time()

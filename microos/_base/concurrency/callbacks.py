@@ -6,9 +6,7 @@ Threads: any.
 from collections.abc import Coroutine, Generator
 from contextvars import Context
 from types import coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def do_nothing(*_: object) -> None:
@@ -16,7 +14,7 @@ def do_nothing(*_: object) -> None:
 
 
 @coroutine
-def in_context(context: Context, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def in_context[T](context: Context, running: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await `running` in `context`, which is cheaper than starting a task for it."""
     # This loop does what `await` does, except that it enters the context for each step.
     step: Any = running.send

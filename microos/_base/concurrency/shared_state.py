@@ -9,9 +9,6 @@ Threads: any.
 import os
 from collections.abc import Callable
 from threading import RLock, get_ident
-from typing import TypeVar
-
-T = TypeVar("T")
 
 lock = RLock()
 """Reentrant, because a signal handler may use the node while the main thread holds the lock."""
@@ -26,7 +23,7 @@ thread_id = get_ident
 """Tells apart the threads that share some state. The simulator has only one."""
 
 
-def wait_unlocked(wait: Callable[..., T], **options: object) -> T:
+def wait_unlocked[T](wait: Callable[..., T], **options: object) -> T:
     """Call a function that waits for the node's thread, which may be waiting for the lock."""
     depth = 0
     while is_held():

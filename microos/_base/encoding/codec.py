@@ -9,14 +9,11 @@ Threads: any.
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from typing import Annotated, Any, Generic, TypeVar, get_origin
+from typing import Annotated, Any, get_origin
 
 import msgspec
 
 from microos.errors import RemoteProtocolError
-
-T = TypeVar("T")
-
 
 encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order="deterministic").encode
 """Encode a message as MessagePack. Equal messages always produce identical bytes."""
@@ -82,7 +79,7 @@ DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """The exceptions that decoding arbitrary bytes may raise."""
 
 
-class Decoder(Generic[T]):
+class Decoder[T]:
     """A reusable decoder for one type, compiled lazily because compilation is slow."""
 
     def __init__(self, of: Any) -> None:
@@ -104,7 +101,7 @@ class Decoder(Generic[T]):
             raise RemoteProtocolError(f"cannot decode {self._name}: {error}") from error
 
 
-class BatchDecoder(Generic[T]):
+class BatchDecoder[T]:
     """Decodes an array of tagged messages, skipping any that it can't decode."""
 
     def __init__(self, of: Any, *, limit: int) -> None:

@@ -10,7 +10,7 @@ import sys
 from copy import copy
 from pathlib import PurePath
 from types import TracebackType
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self
 
 from microos import errors
 from microos.errors import (
@@ -24,8 +24,6 @@ from microos.errors import (
     UncertainError,
     root_cause,
 )
-
-E = TypeVar("E", bound="MicroosError")
 
 Origin = Literal["application", "callee", "microos", "request"]
 """`callee` is the application at the other end of a call."""
@@ -127,7 +125,7 @@ def origin_of(error: MicroosError) -> Origin:
     return origin
 
 
-def mark_as_request_error(error: E) -> E:
+def mark_as_request_error[E: MicroosError](error: E) -> E:
     """Mark an error as caused by the incoming request, so that it reaches the caller unchanged.
 
     Any other error that microos raises while serving a call is reported as a handler failure.

@@ -12,12 +12,10 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 from weakref import WeakKeyDictionary
 
 from microos._base.python.internals import run_exit_hooks
-
-T = TypeVar("T")
 
 process = os.getpid()
 """The current process ID, cached because reading a variable is faster than `os.getpid()`."""
@@ -28,7 +26,7 @@ _has_forked = ContextVar("microos_has_forked", default=False)
 _open: WeakKeyDictionary[object, Callable[[object], object]] = WeakKeyDictionary()
 
 
-def close_in_children(owner: T, close: Callable[[T], object]) -> None:
+def close_in_children[T](owner: T, close: Callable[[T], object]) -> None:
     """Call `close(owner)` in every child that is forked while `owner` is alive."""
     _open[owner] = close  # type: ignore[assignment]
 
@@ -55,7 +53,7 @@ def exit_child(error: BaseException | None) -> NoReturn:
         os._exit(status)
 
 
-async def exit_if_forked(function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+async def exit_if_forked[T](function: Callable[..., Awaitable[T]], *arguments: object) -> T:
     """Await an application callback. If it forks, the child exits when the callback returns."""
     parent = process
     try:

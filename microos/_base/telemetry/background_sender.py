@@ -18,13 +18,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from enum import Enum
 from queue import SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from microos._base.timing.backoff import Backoff
 from microos.errors import UnavailableError
-
-T = TypeVar("T")
 
 FLUSH_TIMEOUT = 2.0
 """Seconds that `flush` waits at most, so that a hung destination can't block process exit."""
@@ -48,7 +46,7 @@ class _SenderWakeup(Enum):
     STOP = 0
 
 
-class BackgroundSender(Generic[T]):
+class BackgroundSender[T]:
     """A daemon thread that passes queued items to `send`, in order.
 
     Args:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from math import ceil, floor, log2
-from typing import Any, ClassVar, Generic, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from microos._base import limits
 from microos._base.telemetry.distribution import Distribution
@@ -208,9 +208,6 @@ class HistogramSeries:
             self._distribution = Distribution()
 
 
-F = TypeVar("F", bound=Callable[..., Any])
-
-
 class Timer:
     """Records the duration of a `with` block, or of each call of a function, in seconds.
 
@@ -239,7 +236,7 @@ class Timer:
     def __exit__(self, *exception: object) -> None:
         self._series.observe(time.perf_counter() - self._started)
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         """Return a function that times each call of `function`.
 
         Args:
@@ -263,10 +260,7 @@ class Timer:
         return cast(F, wraps(function)(timed_async if iscoroutinefunction(function) else timed))
 
 
-S = TypeVar("S", CounterSeries, GaugeSeries, HistogramSeries)
-
-
-class Metric(Generic[S]):
+class Metric[S: (CounterSeries, GaugeSeries, HistogramSeries)]:
     """A named metric with one time series for each combination of label values.
 
     Args:

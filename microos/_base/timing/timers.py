@@ -6,12 +6,9 @@ by its sequence number and skipped. The heap is rebuilt when more than half of i
 
 from heapq import heapify, heappop, heappush
 from math import inf
-from typing import Generic, TypeVar
-
-Key = TypeVar("Key")
 
 
-class TimerHeap(Generic[Key]):
+class TimerHeap[Key]:
     """Keyed deadlines. Setting, cancelling and popping a timer cost amortized O(log n)."""
 
     def __init__(self) -> None:

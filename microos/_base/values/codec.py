@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cached_property, lru_cache, partial
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -42,8 +42,6 @@ from microos._base.values.unknown_fields import UnknownFields
 from microos._base.values.unset import validate_models
 from microos._base.values.writer import Format, ValueWriter, differences, has_post_init, sightings
 from microos.errors import LimitError, MicroosError
-
-T = TypeVar("T")
 
 SchemaMode = Literal["validation", "serialization"]
 """Whether a JSON schema describes what `encode` and `decode` exchange, or what `render` writes."""
@@ -164,7 +162,7 @@ def _cached_codec(hint: Any, spelling: str | None) -> Codec[Any]:
     return _MaskingCodec(Any) if hint is Masked else Codec(hint)
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """An immutable codec for one declared type. Use `codec_of` to create one."""
 
     def __init__(self, hint: Any) -> None:

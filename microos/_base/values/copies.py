@@ -16,19 +16,17 @@ from collections.abc import Iterable
 from copy import copy
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
 from microos._base.values.shapes import PRIMITIVES
 
-T = TypeVar("T")
-
 _PRIMITIVES = frozenset(PRIMITIVES)
 _MISSING = object()
 
 
-def copy_data(value: T) -> T:
+def copy_data[T](value: T) -> T:
     """Return a copy of a value's standard collections and records, which shares all other objects.
 
     Records are dataclasses, attrs classes, Structs and pydantic models that no ORM maps. None of

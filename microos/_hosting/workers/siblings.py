@@ -32,7 +32,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, asynccontextmanager, closing, suppress
 from itertools import count, filterfalse
 from pathlib import Path
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self
 
 import msgspec
 import trio
@@ -45,8 +45,6 @@ from microos._kernel.storage.system import DiskThread, SystemDisk, lock_fingerpr
 from microos._kernel.workers.registry import ProcessRecord, ProcessRecords, WorkerRegistry
 from microos.errors import StorageError
 from microos.settings import Settings
-
-T = TypeVar("T")
 
 SERVED = "served"
 """Marks a directory as an application's, so that scripts may enqueue tasks and relay in it."""
@@ -350,7 +348,7 @@ def _with_proof(stale: ProcessRecord, file: UninheritedFile) -> ProcessRecord:
     return msgspec.structs.replace(stale, may_still_run=file.is_locked(even_shared=True))
 
 
-async def _in_thread(function: Callable[[], T]) -> T:
+async def _in_thread[T](function: Callable[[], T]) -> T:
     with trio.CancelScope(shield=True):
         result = await trio.to_thread.run_sync(function)
     return result

@@ -11,7 +11,7 @@ Threads: node only.
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -27,8 +27,6 @@ from microos._kernel.membership.directory import MemberDirectory
 from microos.errors import MicroosError
 from microos.gossip.members import GossipMember, MemberState, listed_members
 from microos.rpc.messages import COMMAND, HandlerResponse
-
-T = TypeVar("T")
 
 
 class Broadcaster(msgspec.Struct, frozen=True):
@@ -66,7 +64,7 @@ class Broadcaster(msgspec.Struct, frozen=True):
 
         return await self.scatter_gather(call, timeout, nodes)
 
-    async def scatter_gather(
+    async def scatter_gather[T](
         self,
         call: Callable[[GossipMember, float], Awaitable[T]],
         timeout: float,
@@ -96,7 +94,7 @@ class Broadcaster(msgspec.Struct, frozen=True):
         return responses, tuple(sorted(missing))
 
 
-class ClusterQuery(Generic[T]):
+class ClusterQuery[T]:
     """An endpoint on which every node reports its own telemetry to authorized callers.
 
     Args:

@@ -28,7 +28,7 @@ from functools import partial
 from math import inf
 from operator import call, length_hint
 from struct import Struct
-from typing import Annotated, Any, Generic, Protocol, TypeVar, cast
+from typing import Annotated, Any, Protocol, cast
 
 import msgspec
 
@@ -49,8 +49,6 @@ from microos.errors import (
 )
 from microos.rpc.failure import error_to_frame, frame_to_error
 from microos.rpc.messages import ITEMS_PREFIX, Count, FailureFrame, Id, ResponseFrame
-
-T = TypeVar("T")
 
 ENDPOINT = ITEMS_PREFIX
 """The endpoint on every node that responds to a `PullRequest` with an `ItemBatch`."""
@@ -287,7 +285,7 @@ class PullFunction(Protocol):
     ) -> Callable[[], None]: ...
 
 
-class ItemReceiver(Handle, Generic[T]):
+class ItemReceiver[T](Handle):
     """The receiving end of a stream, as an async iterator. Call `connect` to start it.
 
     Args:

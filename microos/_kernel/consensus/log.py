@@ -10,7 +10,7 @@ Threads: node only.
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -39,8 +39,6 @@ from microos.raft.state_machine import CommandRejected, TypedStateMachine
 if TYPE_CHECKING:
     from microos._kernel.consensus.member.group import MemberGroup
 
-C = TypeVar("C")
-R = TypeVar("R")
 
 GIVE_BACK_RETRY_DELAY = 0.5
 """Seconds between attempts to release a lost lease."""
@@ -130,7 +128,7 @@ class ReplicatedLog:
     # Commands and reads.
 
     @in_caller
-    async def execute(
+    async def execute[C, R](
         self,
         state_machine: type[TypedStateMachine[C, R, Any]],
         command: C,

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from weakref import WeakSet
 
 from microos._base.concurrency.callbacks import do_nothing
@@ -30,8 +30,6 @@ from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import BackgroundTask, Waiter
 from microos.errors import MicroosError
 
-T = TypeVar("T")
-
 TIMER_RESOLUTION = 0.001
 """Seconds added to every timer, because uvloop rounds delays to whole milliseconds."""
 
@@ -44,7 +42,7 @@ def cancel_task(task: asyncio.Task[Any]) -> None:
     task.cancel()
 
 
-class AsyncioWaiter(Waiter[T]):
+class AsyncioWaiter[T](Waiter[T]):
     """A `Waiter` for an asyncio task."""
 
     _future: asyncio.Future[None] | None = None
@@ -207,7 +205,7 @@ class AsyncioScheduler(ForeignScheduler):
         # the scope has its task, and in the middle of processing a connection's frames.
         scope.task = asyncio.Task(job(scope, *arguments), loop=self._loop, context=Context())
 
-    async def enter(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def enter[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         with closing(coroutine):
             self._check_caller()
             return await coroutine

@@ -12,7 +12,7 @@ Threads: node only, apart from the jobs themselves.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
@@ -31,9 +31,6 @@ class BatchJob(Activity):
         raise NotImplementedError
 
 
-J = TypeVar("J", bound=BatchJob)
-
-
 class BatchRunner(Protocol):
     """Runs jobs in one event loop."""
 
@@ -48,7 +45,7 @@ BatchRunnerFactory = Callable[[TaskPool, Callable[[list[Any]], None]], BatchRunn
 """Creates a runner, given a pool in the node's loop and `on_ended`, which is called there."""
 
 
-class NodeBatchRunner(Generic[J]):
+class NodeBatchRunner[J: BatchJob]:
     """A `BatchRunner` for the node's own loop."""
 
     def __init__(self, pool: TaskPool, on_ended: Callable[[list[J]], None]) -> None:

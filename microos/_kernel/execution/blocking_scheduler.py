@@ -11,7 +11,7 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from select import POLLIN, POLLOUT, poll
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from microos._base.process.forks import close_in_children
 from microos._base.timing.clock import Clock
@@ -20,13 +20,11 @@ from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Waiter
 from microos.errors import MicroosError
 
-T = TypeVar("T")
-
 POLL_MAX = 60.0
 """The longest wait in `poll`, in seconds. Distant deadlines would overflow its argument."""
 
 
-class BlockingWaiter(Waiter[T]):
+class BlockingWaiter[T](Waiter[T]):
     """A `Waiter` that runs its scheduler until it is settled, so its coroutine never suspends."""
 
     def __init__(self, scheduler: BlockingScheduler) -> None:

@@ -14,7 +14,7 @@ Threads: any. Paths are added and removed in one atomic step, and readers iterat
 """
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from microos._base.ordered_set import OrderedSet
 from microos._base.timing.clock import Clock
@@ -23,11 +23,8 @@ from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Scheduler
 from microos._kernel.execution.thread_paths import ScheduledPath, ThreadPaths
 
-T = TypeVar("T")
-P = TypeVar("P", bound=ScheduledPath)
 
-
-class PathFactory(Protocol[P]):
+class PathFactory[P: ScheduledPath](Protocol):
     """Equips a scheduler with the drivers and connections that make it a data path."""
 
     def create(self, scheduler: Scheduler, on_error: Callable[[str, Exception], None]) -> P:
@@ -40,7 +37,7 @@ class PathFactory(Protocol[P]):
         """Return whether the process can afford the connections of another path."""
 
 
-class DataPaths(Generic[P]):
+class DataPaths[P: ScheduledPath]:
     """All of a node's data paths, apart from the node's own drivers.
 
     Args:
@@ -64,7 +61,7 @@ class DataPaths(Generic[P]):
         self._in_node_loop: P | None = None
         self._threads = ThreadPaths(self, portal, clock)
 
-    def run(
+    def run[T](
         self,
         operation: Callable[..., Coroutine[Any, Any, T]],
         *arguments: Any,

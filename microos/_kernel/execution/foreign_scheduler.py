@@ -6,13 +6,11 @@ Threads: one at a time, whichever runs the scheduler.
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base.timing.clock import Clock
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.scheduler import Waiter
-
-T = TypeVar("T")
 
 
 class ForeignScheduler:
@@ -47,7 +45,7 @@ class ForeignScheduler:
     def timeout(self, seconds: float) -> AbstractContextManager[Any]:
         return self.timeout_at(self.now() + seconds)
 
-    async def in_node(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def in_node[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         waiter = self.waiter()
         done = partial(self.call_threadsafe, partial(waiter.settle, None))
         request = self._portal.send(coroutine, done)

@@ -23,13 +23,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from inspect import iscoroutinefunction
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
-
-F = TypeVar("F", bound=Callable[..., Any])
-H = TypeVar("H", bound="Handle")
-R = TypeVar("R")
 
 ANY_THREAD_MARKER = "__any_thread__"
 AWAITED_MARKER = "__awaited__"
@@ -109,13 +105,13 @@ class Handle:
         return f"<{type(self).__name__} {name}>" if name else f"<{type(self).__name__}>"
 
 
-def reusable(handle: H) -> H:
+def reusable[H: Handle](handle: H) -> H:
     """Make a handle keep its proxies, because a method is going to return it again and again."""
     handle._proxies = {}
     return handle
 
 
-def any_thread(method: F) -> F:
+def any_thread[F: Callable[..., Any]](method: F) -> F:
     """Mark a handle's method as thread-safe, so that proxies call it directly."""
     setattr(method, ANY_THREAD_MARKER, True)
     return method
@@ -126,7 +122,7 @@ def is_thread_safe(method: Callable[..., Any]) -> bool:
     return hasattr(method, ANY_THREAD_MARKER)
 
 
-def awaited(method: F) -> F:
+def awaited[F: Callable[..., Any]](method: F) -> F:
     """Mark a handle's `def` method whose result is awaited, like that of an `async def` method."""
     setattr(method, AWAITED_MARKER, True)
     return method
@@ -150,7 +146,7 @@ current_front_end: ContextVar[Any] = ContextVar("current_front_end", default=Non
 _blocks_thread: ContextVar[bool] = ContextVar("blocks_thread", default=False)
 
 
-def in_caller(function: F) -> F:
+def in_caller[F: Callable[..., Any]](function: F) -> F:
     """Mark a coroutine function that runs in the caller's thread.
 
     It may only await `in_node`, `checkpoint` and `DataPaths.run`.
@@ -187,7 +183,7 @@ def is_for_thread() -> bool:
     return _blocks_thread.get() if front_end is None else bool(front_end.is_blocking)
 
 
-def in_node(call: Coroutine[Any, Any, R]) -> Awaitable[R]:
+def in_node[R](call: Coroutine[Any, Any, R]) -> Awaitable[R]:
     """Run a coroutine in the node's thread, from a coroutine marked with `in_caller`.
 
     If `call` is marked with `in_caller` too, it stays in the calling thread.
@@ -217,7 +213,7 @@ def in_node_now(function: Callable[[], object]) -> None:
         front_end.run_now(function)
 
 
-async def run_inline(function: Callable[[], R]) -> R:
+async def run_inline[R](function: Callable[[], R]) -> R:
     """Call `function` directly. This is the executor for trio applications."""
     return function()
 

@@ -11,21 +11,18 @@ stream on a data path.
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import trio
 
 from microos._base.process import forks
 from microos._kernel.execution.handle import Handle, in_caller, in_node
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 Release = Callable[[], None]
 """A callback that frees an iterator's resources in the node. It must not reference the iterator."""
 
 
-class ClosableIterator(Handle, Generic[T]):
+class ClosableIterator[T](Handle):
     """A single-use async iterator that is also an async context manager."""
 
     _is_started = False
@@ -111,7 +108,7 @@ class ClosableIterator(Handle, Generic[T]):
             raise StopAsyncIteration
         return await self._receive()
 
-    async def _unless_closed(self, wait: Awaitable[R]) -> R:
+    async def _unless_closed[R](self, wait: Awaitable[R]) -> R:
         """Await a possibly unbounded operation, ending the iteration if `aclose` is called."""
         if not trio.lowlevel.in_trio_task():
             return await wait  # Externally backed buckets check `_is_closed` between polls.

@@ -11,7 +11,7 @@ Threads: one at a time, whichever runs the scheduler.
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import Any, Generic, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import trio
 
@@ -21,8 +21,6 @@ from microos._base.timing.clock import Clock
 from microos._kernel.execution.handle import in_node, in_node_now
 from microos.errors import MicroosError
 
-T = TypeVar("T")
-
 
 class Cancellable(Protocol):
     """The part of `trio.CancelScope` that every scheduler provides."""
@@ -30,7 +28,7 @@ class Cancellable(Protocol):
     def cancel(self) -> None: ...
 
 
-class Waiter(Generic[T]):
+class Waiter[T]:
     """Lets one task wait for one result.
 
     This is on the hot path, so it parks and reschedules the task directly instead of using an
@@ -95,7 +93,7 @@ class Scheduler(Clock, Protocol):
     def call_in_node(self, function: Callable[[], object]) -> None:
         """Schedule `function` in the node's thread, without waiting for it."""
 
-    def in_node(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def in_node[T](self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Run a coroutine in the node's thread, and return its result."""
 
 
@@ -132,7 +130,7 @@ class BackgroundTask(Protocol):
 class TaskScheduler(Scheduler, Protocol):
     """A scheduler that can run streams, which need tasks. Threads don't have one."""
 
-    def enter(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def enter[T](self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Run a coroutine in this loop, from a coroutine marked with `in_caller`."""
 
     def enter_now(self, function: Callable[[], object]) -> None:
@@ -212,10 +210,10 @@ class TrioScheduler:
 
     call_threadsafe = call_in_node = call_soon
 
-    def in_node(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def in_node[T](self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
         return coroutine
 
-    def enter(self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def enter[T](self, coroutine: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Threads: any."""
         return in_node(coroutine)
 

@@ -13,7 +13,7 @@ pool is replaced under `shared_state.lock`, and read without it.
 """
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import ref
 
 from trio.lowlevel import in_trio_run
@@ -29,8 +29,6 @@ from microos._kernel.execution.portal.portal import CANCELLED, Portal, interrupt
 from microos._kernel.execution.portal.threads import current_job
 from microos._kernel.execution.scheduler import Scheduler
 from microos.errors import MicroosError
-
-T = TypeVar("T")
 
 UPKEEP_INTERVAL = 0.05
 """Seconds between the node's visits to paths that have work left."""
@@ -130,7 +128,7 @@ class ThreadPaths:
         self._is_upkeep_scheduled = False
         self._is_closed = False
 
-    async def run(
+    async def run[T](
         self, operation: Callable[..., Coroutine[Any, Any, T]], arguments: tuple[Any, ...]
     ) -> T:
         """Run `operation(path, *arguments)` to completion in the calling thread.

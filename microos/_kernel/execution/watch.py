@@ -8,7 +8,7 @@ Threads: node only.
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -16,8 +16,6 @@ from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.ordered_set import OrderedSet
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.execution.iterator import ClosableIterator, Release
-
-T = TypeVar("T")
 
 
 class _WatchSignal:
@@ -49,7 +47,7 @@ class WatchRegistry:
         """The number of watches whose readers have yet to receive the latest state."""
         return sum(signal.is_stale for signals in self._open.values() for signal in signals)
 
-    def watch(
+    def watch[T](
         self,
         key: str,
         current: Callable[[], T],
@@ -88,7 +86,7 @@ class WatchRegistry:
             del self._open[key]
 
 
-class Watch(ClosableIterator[T]):
+class Watch[T](ClosableIterator[T]):
     """An async iterator that yields the current value of a watched resource, and then each update.
 
     Don't instantiate this class; methods such as `Config.watch` return one. A slow reader skips

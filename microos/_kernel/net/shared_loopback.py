@@ -21,7 +21,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -40,8 +39,6 @@ from microos._kernel.net.system import (
     SystemUdp,
     close_socket,
 )
-
-T = TypeVar("T")
 
 PORTS_DIRECTORY = "ports"
 
@@ -241,7 +238,7 @@ class _AliasedUdp:
         self._udp.close()
 
 
-async def _wait_for_any(results: list[T], *sources: Callable[[], Awaitable[T]]) -> None:
+async def _wait_for_any[T](results: list[T], *sources: Callable[[], Awaitable[T]]) -> None:
     """Wait until `results` isn't empty. Sources that finish together all add theirs."""
     if results:
         await trio.lowlevel.checkpoint()

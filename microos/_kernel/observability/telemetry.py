@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from traceback import format_exception
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.log_record import log_event
@@ -11,8 +11,6 @@ from microos._base.telemetry.span_recorder import SpanRecorder
 from microos._kernel.local.local_node import LocalNode
 from microos._kernel.local.tasks import NodeTasks
 from microos._kernel.observability.statistics import QueueStatistics
-
-T = TypeVar("T")
 
 ClusterCollector = Callable[[float], Awaitable[Iterable[MetricFamily]]]
 
@@ -52,7 +50,7 @@ class NodeTelemetry:
         self._runtime.observe(source, diagnostic)
         self.publish(diagnostic)
 
-    def subscribe(self, kind: type[T], callback: Callable[[T], None]) -> None:
+    def subscribe[T](self, kind: type[T], callback: Callable[[T], None]) -> None:
         """Call `callback` with each diagnostic event or state machine event of this exact type."""
         self._subscribers.setdefault(kind, []).append(callback)
 

@@ -4,7 +4,7 @@ A client only ever streams the replicated state, through a `ClientGroup`. A node
 log changes roles over time, which `member_role.py` adds to this class.
 """
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -35,8 +35,6 @@ FORMER_DIALS_MAX = 16
 CATALOG_POLL_INTERVAL = 0.01
 """Seconds between checks for a complete service catalog."""
 
-G = TypeVar("G", bound="MemberGroup | ClientGroup | None")
-
 
 Replayed = tuple[OpenLog, CompositeStateMachine]
 """A Raft log, and the state machines with all of its committed entries applied."""
@@ -66,7 +64,7 @@ class RaftRole:
         """Follow the members until cancelled, whether or not a log was recovered."""
         await self._follow(self._use(ClientGroup(self._parts, on_cluster=self._pin_cluster)))
 
-    def _use(self, group: G) -> G:
+    def _use[G: MemberGroup | ClientGroup | None](self, group: G) -> G:
         """Route log requests and incoming Raft frames to `group`."""
         if group is not None and self._log.group is not None:
             group.freshness.confirmed_at = self._log.group.freshness.confirmed_at

@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from weakref import finalize
 
 import outcome
@@ -41,9 +41,6 @@ BUFFERS_MAX = 512
 """Buffers per pwritev call. Linux and macOS allow 1024."""
 
 ZEROS = 64 * 1024
-
-
-T = TypeVar("T")
 
 
 class SystemDisk:
@@ -124,7 +121,7 @@ class SystemDisk:
         self._thread.stop()
         await job.wait()
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         if self._closed:
             raise OSError(errno.EBADF, "the disk was closed")
         return await self._thread.run(work)
@@ -184,7 +181,7 @@ class SystemFile:
         work = partial(self._disk._close_file_blocking, self._descriptor)
         await self._disk._thread.begin(work).wait()
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run[T](self, work: Callable[[], T]) -> T:
         # File descriptors are reused, so a closed descriptor could now refer to a different file.
         if self._closed:
             raise OSError(errno.EBADF, "the file is closed")
@@ -205,7 +202,7 @@ class DiskThread:
         # Use a daemon thread, so that a hung disk can't keep the process from exiting.
         threading.Thread(target=self._work, name="microos-disk", daemon=True).start()
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the thread, and return its result or raise its exception."""
         await trio.lowlevel.checkpoint_if_cancelled()
         result: T

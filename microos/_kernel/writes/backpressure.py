@@ -37,7 +37,6 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import count
 from math import inf
-from typing import TypeVar
 
 import trio
 
@@ -57,8 +56,6 @@ from microos.errors import (
     RejectedError,
     UncertainError,
 )
-
-R = TypeVar("R")
 
 PAUSE = Backoff(0.1, RETRY_AFTER, jitter=(0.5, 1.0))
 """How long an operation waits after each time that it is shed."""
@@ -189,7 +186,7 @@ class Backpressure:
         self._window_of = lru_cache(WINDOWS_MAX)(lambda target, variant: _Window(wake))
 
     @in_caller
-    async def run(
+    async def run[R](
         self,
         target: str,
         try_once: Callable[[float], Awaitable[R]],
@@ -262,7 +259,7 @@ class Backpressure:
             retry_after=RETRY_AFTER,
         )
 
-    async def _try(
+    async def _try[R](
         self,
         window: _Window,
         operation: _Operation,

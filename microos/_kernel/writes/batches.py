@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Generic, TypeVar, cast
+from typing import TypeVar, cast
 
 import msgspec
 
@@ -60,7 +60,9 @@ GRACE = 0.01
 """Seconds of grace after a request's deadline, so that its command can report its own error."""
 
 
-def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -> Iterator[list[T]]:
+def in_batches[T](
+    items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]
+) -> Iterator[list[T]]:
     """Split `items` into batches whose records fit into one command."""
     batch: list[T] = []
     batch_records = 0
@@ -82,7 +84,7 @@ def in_batches(items: Iterable[T], records_of: Callable[[T], Sequence[bytes]]) -
         yield batch
 
 
-class _BatchedRequest(msgspec.Struct, Generic[T, R], eq=False):
+class _BatchedRequest[T, R](msgspec.Struct, eq=False):
     """The items and the outcome of one call to `BatchWriter.submit`."""
 
     items: Sequence[T]
@@ -93,7 +95,7 @@ class _BatchedRequest(msgspec.Struct, Generic[T, R], eq=False):
     """Whether the request ran out of time while it was still queued."""
 
 
-class BatchWriter(Generic[T, R]):
+class BatchWriter[T, R]:
     """Queues one feature's requests on this node, and commits them in batches.
 
     Args:
@@ -206,7 +208,7 @@ class BatchWriter(Generic[T, R]):
         return (QueueStatistics(self._name, size, limits.UPDATES_MAX, "wait", self._timeouts),)
 
 
-class _BatchTarget(msgspec.Struct, Generic[T, R]):
+class _BatchTarget[T, R](msgspec.Struct):
     """Commits the requests that have a session in common."""
 
     now: Callable[[], float]
@@ -237,7 +239,7 @@ class _BatchTarget(msgspec.Struct, Generic[T, R]):
                 request.outcome = result
 
 
-class _RequestQueue(Generic[T, R]):
+class _RequestQueue[T, R]:
     """The requests that are waiting behind a command in flight. Threads: one at a time.
 
     Args:

@@ -28,7 +28,7 @@ from contextlib import contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf
-from typing import Generic, NoReturn, Protocol, TypeVar, cast
+from typing import NoReturn, Protocol, cast
 
 import msgspec
 
@@ -50,8 +50,6 @@ from microos.errors import (
     UncertainError,
 )
 
-S = TypeVar("S")
-
 CONFLICT_BACKOFF = Backoff(0.002, 0.2)
 
 APPLY_MAX = 0.01
@@ -61,7 +59,7 @@ GRACE = 0.01
 """Seconds of grace after an update's deadline, so that a read or write can report its own error."""
 
 
-class UpdateTarget(Protocol[S]):
+class UpdateTarget[S](Protocol):
     """Reads and writes one key. The state must be immutable."""
 
     async def read(self, deadline: float) -> S:
@@ -85,7 +83,7 @@ class UpdateTarget(Protocol[S]):
         """Finish the update that `read` started, without writing anything."""
 
 
-class _PendingUpdate(msgspec.Struct, Generic[S], eq=False):
+class _PendingUpdate[S](msgspec.Struct, eq=False):
     change: Callable[[S], S]
     run: Callable[[Callable[[], S]], Awaitable[S]]
     """The executor that runs `change` in the appropriate thread."""
@@ -109,7 +107,7 @@ class _PendingUpdate(msgspec.Struct, Generic[S], eq=False):
             self.done.settle(None)
 
 
-class UpdateCombiner(Generic[S]):
+class UpdateCombiner[S]:
     """Queues and batches one feature's updates in this process.
 
     Threads: any. Each event loop has queues of its own, so it needs no lock.
@@ -219,7 +217,7 @@ class UpdateCombiner(Generic[S]):
         return (QueueStatistics(self._name, size, limits.UPDATES_MAX, "wait", drops),)
 
 
-class _Batcher(Generic[S]):
+class _Batcher[S]:
     """Applies and writes the unfinished updates of one key, a batch at a time.
 
     Args:
@@ -354,7 +352,7 @@ class _Batcher(Generic[S]):
         self._waiting.extendleft(reversed(unwritten))
 
 
-class _UpdateQueue(_Batcher[S]):
+class _UpdateQueue[S](_Batcher[S]):
     """A batcher that the callers in one event loop share, and that outlives any one of them.
 
     Args:
@@ -482,7 +480,7 @@ def _timeout_with_catch_up(scheduler: Scheduler, at: float) -> Iterator[None]:
             alarm.stop()
 
 
-def _deadline_error(update: _PendingUpdate[S]) -> Exception:
+def _deadline_error[S](update: _PendingUpdate[S]) -> Exception:
     if update.is_applied:
         return UncertainError(
             f"the update was sent but not acknowledged within {update.timeout:g} s; read the value "
@@ -498,7 +496,7 @@ def _not_written_error(timeout: float) -> UnavailableError:
     )
 
 
-def _stopped_error(update: _PendingUpdate[S]) -> Exception:
+def _stopped_error[S](update: _PendingUpdate[S]) -> Exception:
     if update.is_applied:
         return UncertainError(
             "the node stopped before the update was acknowledged; it may have taken effect",

@@ -31,7 +31,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from math import inf
-from typing import Self, TypeVar, TypeVarTuple
+from typing import Self
 from weakref import WeakSet
 
 from microos._base import limits
@@ -59,9 +59,6 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-
-A = TypeVarTuple("A")
-R = TypeVar("R")
 
 KINDS_MAX = 1024
 """The number of kinds of writes whose latencies are remembered."""
@@ -501,7 +498,7 @@ class Turn:
         self._queue._leave(self, error)
 
     @in_caller
-    async def write(
+    async def write[*A, R](
         self,
         size: int | None,
         send: Callable[[*A, float], Awaitable[R]],
@@ -563,7 +560,7 @@ class Turn:
                 queue._admit_waiting()
 
     @in_caller
-    async def _try_once(
+    async def _try_once[R](
         self,
         size: int | None,
         send: Callable[..., Awaitable[R]],

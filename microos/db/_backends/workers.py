@@ -19,15 +19,13 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from microos._base.concurrency.callbacks import do_nothing
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.errors import OverloadedError
-
-R = TypeVar("R")
 
 BATCH_MAX = 64
 """The maximum number of jobs in a batch."""
@@ -79,7 +77,7 @@ class DatabaseThreadPool:
         size = self._running + self.waiting
         return QueueStatistics(name, size, self._threads, "wait", self._abandoned)
 
-    async def run(
+    async def run[R](
         self, function: Callable[[], R], batch: Batch | None = None, item: object = None
     ) -> R:
         """Run a function in a worker thread and return its result.

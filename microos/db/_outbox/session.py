@@ -11,7 +11,7 @@ other tasks run meanwhile, so everything but those objects is copied first.
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, overload
 
 from microos._base.encoding.codec import encode
 from microos._base.encoding.hashing import xxh3
@@ -25,8 +25,6 @@ from microos.task._client.store import TaskStore
 from microos.task._handle import TaskHandle
 from microos.task._records.commands import EnqueueTask
 from microos.task._tasks import build_request, build_requests
-
-T = TypeVar("T")
 
 ID_LENGTH = 32
 """The number of hexadecimal digits in a row's ID."""
@@ -303,7 +301,7 @@ class Outbox:
         digits = ID_LENGTH - len(prefix) - len(self._test_run)
         return prefix + self._tasks.kernel.runtime.entropy(digits // 2).hex() + self._test_run
 
-    def _in_transaction(self, session: Any, insert: Callable[[Any], T]) -> T | Awaitable[T]:
+    def _in_transaction[T](self, session: Any, insert: Callable[[Any], T]) -> T | Awaitable[T]:
         """Call `insert` with the synchronous connection behind any session or connection."""
         if not (hasattr(session, "commit") and hasattr(session, "execute")):
             raise TypeError(
@@ -316,7 +314,7 @@ class Outbox:
         inserted: Awaitable[T] = unscoped.run_sync(self._flush_and_insert, insert)
         return inserted
 
-    def _flush_and_insert(self, session: Any, insert: Callable[[Any], T]) -> T:
+    def _flush_and_insert[T](self, session: Any, insert: Callable[[Any], T]) -> T:
         is_orm_session = hasattr(session, "flush")
         if is_orm_session:
             # Flush first, which locks the changed rows. Otherwise, two transactions that change the

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base import limits
 from microos._base.concurrency.callbacks import in_context
@@ -29,8 +29,6 @@ from microos.kv._engines.primaries import Primaries, PrimaryCheck
 from microos.sync._leader_task import LeaderTask
 from microos.task._client.store import TaskStore
 from microos.task._queue.table import RECORD_OVERHEAD
-
-T = TypeVar("T")
 
 LOCAL_HOSTS = (None, "localhost", "127.0.0.1", "::1")
 
@@ -404,10 +402,10 @@ class ApplicationOutbox:
                 )
             )
 
-    async def _run(self, function: Callable[[], T], *, is_check: bool = False) -> T:
+    async def _run[T](self, function: Callable[[], T], *, is_check: bool = False) -> T:
         return await self._workers.run(partial(self._call, function, is_check=is_check))
 
-    def _call(self, function: Callable[[], T], *, is_check: bool) -> T:
+    def _call[T](self, function: Callable[[], T], *, is_check: bool) -> T:
         """Call a blocking function, and translate the driver's exceptions."""
         try:
             return function()

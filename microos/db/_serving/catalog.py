@@ -22,7 +22,6 @@ another server once we have reconnected. Learning it again starts with the datab
 import threading
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -43,8 +42,6 @@ from microos.db._backends.backend import (
 from microos.db._records.fields import IndexedFields
 from microos.db._records.messages import FieldDefault, TableDefinition
 from microos.errors import LimitError, OverloadedError, RejectedError, UnavailableError
-
-T = TypeVar("T")
 
 CATALOG_TABLE = "microos_tables"
 """The table that holds the catalog, unless the backend names another in `catalog_table`."""
@@ -691,7 +688,7 @@ def _still_indexing(table: str, field: str) -> OverloadedError:
     )
 
 
-def _without(by_field: Mapping[str, T], fields: Container[str]) -> dict[str, T]:
+def _without[T](by_field: Mapping[str, T], fields: Container[str]) -> dict[str, T]:
     return {field: value for field, value in by_field.items() if field not in fields}
 
 

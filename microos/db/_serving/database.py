@@ -13,7 +13,7 @@ All methods are blocking, and run in worker threads.
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -51,8 +51,6 @@ from microos.errors import (
     UncertainError,
 )
 from microos.event._record import EventRecord
-
-R = TypeVar("R")
 
 ATTEMPTS = 100
 """The maximum number of attempts for a write that keeps conflicting with concurrent writes."""
@@ -305,7 +303,7 @@ class Database:
                 results[plan.position] = plan.version
         return results
 
-    def _commit(self, write: Callable[[], R]) -> R:
+    def _commit[R](self, write: Callable[[], R]) -> R:
         """Call a backend method that changes records. Only these can have an uncertain outcome."""
         if self.fence.is_closed():
             # Any other `UnavailableError` would open the callers' circuit breakers for reads too.

@@ -20,7 +20,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -65,8 +65,6 @@ from microos.event._topic import check_publishable, require_write
 from microos.event._writer import EventWriter
 from microos.kv._engines.primaries import LOG_WAIT, PrimaryCheck
 from microos.service._service import Service
-
-R = TypeVar("R")
 
 CHECK_INTERVAL = 5.0
 CHECK_TIMEOUT = 5.0
@@ -162,7 +160,7 @@ class ServedDatabase:
         self._has_used_outbox = False
         """Whether this node has written an event to the outbox, and has announced that."""
 
-    async def use(
+    async def use[R](
         self, function: Callable[[Database], R], *, writes: bool = False, item: object = None
     ) -> R:
         """Call `function` with the database, in a worker thread if the backend blocks.
@@ -216,7 +214,7 @@ class ServedDatabase:
             self.announce_outbox()
         return version
 
-    async def change(self, function: Callable[[Database], R], item: object = None) -> R:
+    async def change[R](self, function: Callable[[Database], R], item: object = None) -> R:
         """Like `use`, for a write, which only succeeds if no copy that lacks it can take over."""
         database, id = self._database, self._id
         if database is None or self._blocked_by is not None:
@@ -258,7 +256,7 @@ class ServedDatabase:
         if cached is None or cached.id != id or cached.outdated_copies < copies:
             await update_unchecked(self._assignments, outdate, CLAIM_TIMEOUT)
 
-    async def _maintain(self, database: Database, function: Callable[[Database], R]) -> R:
+    async def _maintain[R](self, database: Database, function: Callable[[Database], R]) -> R:
         """Like `use`, but in the maintenance thread, and the database needn't be verified."""
         try:
             if not database.backend.blocks:
@@ -602,7 +600,7 @@ class _TableGuard:
         self._served = served
         self._access = served.access
 
-    async def query(
+    async def query[R](
         self,
         operation: str,
         schema: TableDefinition,
@@ -631,7 +629,7 @@ class _TableGuard:
 
         return await self._served.use(read_as_declared, item=item)
 
-    async def _read_without_creating(
+    async def _read_without_creating[R](
         self, table: str, read: Callable[[Database, TableDefinition], R], empty: R
     ) -> R:
         """Read from a table without declaring any fields, so that its schema stays as it is."""

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import cached_property
 from itertools import cycle, islice
 from time import monotonic, sleep
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import trio
@@ -51,7 +51,6 @@ from microos.settings._kafka_url import LEGAL_TOPIC, parse_url
 # The other modules import the client library through this one.
 __all__ = ["Consumer", "KafkaError", "KafkaException", "Producer", "TopicPartition"]
 
-R = TypeVar("R")
 
 Partition = tuple[str, int]
 """A topic, by our name for it, and a partition number."""
@@ -203,7 +202,7 @@ class KafkaCluster:
         self._group_admin = None
         vars(self).pop("_admin", None)
 
-    async def run(self, function: Callable[..., R], *arguments: Any) -> R:
+    async def run[R](self, function: Callable[..., R], *arguments: Any) -> R:
         """Call a blocking function in a worker thread, and translate its exceptions."""
         try:
             return await trio.to_thread.run_sync(

@@ -5,15 +5,12 @@ all applicable edges at once, as a nondeterministic automaton does, so it never 
 """
 
 from collections.abc import Hashable, Iterable
-from typing import Generic, TypeVar
 
 from microos._base.ordered_set import OrderedSet
 from microos.event._topic import topic_matches
 
-K = TypeVar("K", bound=Hashable)
 
-
-class _Branch(Generic[K]):
+class _Branch[K: Hashable]:
     """The patterns that start with the same segments."""
 
     __slots__ = ("children", "keys", "segment")
@@ -25,7 +22,7 @@ class _Branch(Generic[K]):
         """The keys whose pattern ends here, each with that pattern."""
 
 
-class PatternIndex(Generic[K]):
+class PatternIndex[K: Hashable]:
     """Maps topic patterns to keys. No operation depends on the number of unrelated patterns."""
 
     def __init__(self) -> None:
@@ -73,7 +70,7 @@ class PatternIndex(Generic[K]):
         return list(keys)
 
 
-def _with_empty_matches(branches: Iterable[_Branch[K]]) -> OrderedSet[_Branch[K]]:
+def _with_empty_matches[K: Hashable](branches: Iterable[_Branch[K]]) -> OrderedSet[_Branch[K]]:
     """Add the branches that are reached if `**` matches no segment at all."""
     reached: OrderedSet[_Branch[K]] = OrderedSet()
     for start in branches:

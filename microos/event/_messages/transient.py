@@ -21,7 +21,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 import msgspec
 import trio
@@ -71,13 +71,11 @@ from microos.event._topic import (
     topic_matches,
 )
 
-T = TypeVar("T")
-
 READER_PREFIX = "microos.subscriptions."
 """Precedes a number to form the name of a subscription from `MessageBus.subscribe`."""
 
 
-class Message(msgspec.Struct, Generic[T], frozen=True):
+class Message[T](msgspec.Struct, frozen=True):
     """A transient message, as yielded by a `MessageReader`.
 
     Example:
@@ -589,7 +587,7 @@ class _MessageInbox:
         return True
 
 
-class MessageReader(ClosableIterator[Message[T]]):
+class MessageReader[T](ClosableIterator[Message[T]]):
     """An async iterator over transient messages, as returned by `Node.subscribe`.
 
     Use it as an async context manager, so that the subscription starts when you enter the block and

@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import datetime
 from itertools import islice
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
 from celery import schedules
@@ -30,8 +30,6 @@ from microos.task._client.inspector import TaskInspector
 from microos.task._records.commands import ReportedEntry
 from microos.task._records.record import FINISHED, TIME_MAX
 from microos.task._records.summary import ScheduleStatus
-
-T = TypeVar("T")
 
 REPORT_INTERVAL = 30.0
 """Seconds between two reports of a scheduler that has nothing to send."""
@@ -311,7 +309,7 @@ def _last_tick_of(cron: ScheduleStatus, entry: Any) -> float:
     return float(min(cron.last_tick, due - interval))
 
 
-def _in_node(call: Callable[[TaskInspector], Coroutine[Any, Any, T]]) -> T:
+def _in_node[T](call: Callable[[TaskInspector], Coroutine[Any, Any, T]]) -> T:
     features = features_of(handle_of(blocking.current_node()))
     done = threading.Event()
     request = features.kernel.tasks.portal.send(call(features.task_inspector), done.set)

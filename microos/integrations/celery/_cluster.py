@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import _state
 
@@ -20,8 +20,6 @@ from microos.integrations._buckets import run_with_node
 from microos.integrations._frameworks import default_to
 from microos.settings import Settings
 from microos.task._functions.current import running_attempt
-
-T = TypeVar("T")
 
 URL = "microos://"
 
@@ -98,7 +96,7 @@ is_starting_for_tasks = ContextVar("microos_starting_for_tasks", default=False)
 """Whether a process that only runs tasks is sending `worker_init`, or one of its siblings."""
 
 
-def with_node(operation: Callable[[Any], T]) -> T:
+def with_node[T](operation: Callable[[Any], T]) -> T:
     """Call `operation` with the node. In a task, repeat it for as long as the cluster is away.
 
     Celery stores a task's result, and sends the next task of its chain, after the function has had

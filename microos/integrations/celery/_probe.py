@@ -5,17 +5,15 @@ one, and by then the probe would have failed, and every worker would be restarte
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._kernel.execution.current_node import lazy_nodes, lazy_substitutes, nodes
 from microos.integrations._buckets import outside_event_loop
 from microos.integrations._frameworks import default_nodes, default_to
 from microos.integrations.celery._cluster import _node_for_sender, with_node
 
-T = TypeVar("T")
 
-
-def with_any_node(operation: Callable[[Any], T]) -> T:
+def with_any_node[T](operation: Callable[[Any], T]) -> T:
     """Call `operation` with the open node, or else with a client that has only just started."""
     if not lazy_substitutes:  # A process that runs tasks has its worker's cluster.
         default_to(_node_for_sender)

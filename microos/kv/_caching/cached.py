@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property, lru_cache, wraps
 from types import CodeType, SimpleNamespace
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Concatenate, Protocol, Self, overload
 from weakref import WeakKeyDictionary
 
 from microos._base.failures.exceptions import importable_name
@@ -26,12 +26,6 @@ from microos._kernel.execution.portal.threads import is_thread_abandoned
 from microos.kv._caching.cache import CacheLookup, ResultCache
 from microos.kv._caching.fingerprint import fingerprint, qualified_name
 from microos.kv._kv import Kv
-
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
-Done_co = TypeVar("Done_co", covariant=True)
 
 MEMOIZED_KEYS = 1024
 """How many keys a near-cached function memoizes, because hashing costs far more than a hit."""
@@ -49,7 +43,7 @@ class _CachingNode(Protocol):
     kv: Kv
 
 
-class CachedFunction(Protocol[P, R_co, Done_co]):
+class CachedFunction[**P, R_co, Done_co](Protocol):
     """A function decorated with `cached`. Await its methods if it is an `async def` function.
 
     Example:
@@ -98,7 +92,7 @@ class CachedFunction(Protocol[P, R_co, Done_co]):
     @overload
     def __get__(self, instance: None, owner: type, /) -> Self: ...
     @overload
-    def __get__(
+    def __get__[**Q, R](
         self: CachedFunction[Concatenate[Any, Q], R, Any], instance: object, owner: type, /
     ) -> Callable[Q, R]: ...
 
@@ -114,11 +108,11 @@ class CacheDecorator(Protocol):
     """
 
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[**P, R](  # type: ignore[overload-overlap]
         self, function: Callable[P, Coroutine[Any, Any, R]], /
     ) -> CachedFunction[P, Coroutine[Any, Any, R], Coroutine[Any, Any, None]]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /) -> CachedFunction[P, R, None]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> CachedFunction[P, R, None]: ...
 
 
 def cached(
@@ -291,7 +285,7 @@ def _wrap_blocking(function: Callable[..., Any], results: _CachedResults) -> Any
     return wrapper
 
 
-async def _in_node(node: _CachingNode, coroutine: Coroutine[Any, Any, R]) -> R:
+async def _in_node[R](node: _CachingNode, coroutine: Coroutine[Any, Any, R]) -> R:
     """Run a coroutine in the node's thread, whichever event loop the caller is in."""
     front_end: Any = front_ends_of(node).application
     if not isinstance(front_end, SameLoopAdapter) and front_end.owns_running_loop():

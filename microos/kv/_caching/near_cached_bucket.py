@@ -4,7 +4,7 @@ Threads: any.
 """
 
 from collections.abc import Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._kernel.execution.handle import in_caller
 from microos.kv._arguments import encode_key
@@ -14,10 +14,8 @@ from microos.kv._caching.near_cache import NearRecord
 from microos.kv._memory.bucket import RingBucket
 from microos.ring.ring import slot_of
 
-T = TypeVar("T")
 
-
-class NearCachedBucket(RingBucket[T]):
+class NearCachedBucket[T](RingBucket[T]):
     """An in-memory bucket that serves `get`, `get_many` and `exists` from the near cache."""
 
     def __init__(self, options: BucketOptions, *arguments: Any, evict: bool) -> None:

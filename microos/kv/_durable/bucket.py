@@ -5,7 +5,7 @@ Threads: any. Operations start in their caller's thread, and a bucket's attribut
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base import limits
 from microos._base.types import NodeId, Version
@@ -49,10 +49,8 @@ from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 
-T = TypeVar("T")
 
-
-class DurableBucket(Bucket[T]):
+class DurableBucket[T](Bucket[T]):
     """A bucket stored in the Raft log. It is always linearizable and ignores `consistency`."""
 
     def __init__(
@@ -329,7 +327,7 @@ class DurableBucket(Bucket[T]):
         return f"<Bucket {self.name} durable>"
 
 
-class InternalDurableBucket(DurableBucket[T]):
+class InternalDurableBucket[T](DurableBucket[T]):
     """One of the buckets in `limits.KV_INTERNAL_QUOTAS`.
 
     Applications can't open a bucket of that name, so it needs no reservation, and never moves. As

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import count
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -60,8 +60,6 @@ from microos.ring.entry import (
     version_to_int,
 )
 from microos.ring.scan import ScanPage
-
-T = TypeVar("T")
 
 _logger = logging.getLogger("microos.kv")
 
@@ -240,7 +238,7 @@ def _checked(results: list[BackendResult]) -> list[Any]:
     return results
 
 
-class EngineBucket(Bucket[T]):
+class EngineBucket[T](Bucket[T]):
     """A bucket on an external engine. Every operation goes to the key's primary."""
 
     def __init__(

@@ -218,7 +218,7 @@ class PrimaryCheck:
     async def _start(self) -> None:
         self._is_started = True
 
-    def connect(self, options: Mapping[str, Any], connector: Connector[C]) -> C:
+    def connect[C: _Closable](self, options: Mapping[str, Any], connector: Connector[C]) -> C:
         """Return a connection to the current primary among the hosts in libpq's `options`.
 
         Raises:
@@ -235,7 +235,7 @@ class PrimaryCheck:
             self.is_refusing = True
             raise
 
-    def _connect_once(self, options: dict[str, Any], connector: Connector[C]) -> C:
+    def _connect_once[C: _Closable](self, options: dict[str, Any], connector: Connector[C]) -> C:
         connection, timeline = connector(options)
         try:
             self.require_current(timeline)
@@ -245,7 +245,7 @@ class PrimaryCheck:
         self.is_refusing = False
         return connection
 
-    def survey(self, options: Mapping[str, Any], connector: Connector[C]) -> None:
+    def survey[C: _Closable](self, options: Mapping[str, Any], connector: Connector[C]) -> None:
         """Look for a newer primary among the other hosts. Call this with each health check.
 
         Otherwise no node would see the new timeline while the former primary comes first in the

@@ -5,7 +5,7 @@ Threads: any. Operations start in their caller's thread, and a bucket's attribut
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from microos._base import limits
 from microos._base.security.access import Authorizer
@@ -27,13 +27,11 @@ from microos.ring.messages import Increment
 from microos.ring.ring import seed_of, slot_of
 from microos.ring.scan import ScanPage
 
-T = TypeVar("T")
-
 BUCKETS_MAX = 100
 """The maximum number of bucket names that `Kv.buckets` returns."""
 
 
-class RingBucket(Bucket[T]):
+class RingBucket[T](Bucket[T]):
     """A bucket that is replicated in memory on the ring."""
 
     def __init__(
@@ -402,14 +400,14 @@ class RingBucket(Bucket[T]):
         return await self._driver.wait_for_newer(slot, name, known[:HEADER_SIZE])
 
 
-class MovingBucket(RingBucket[T]):
+class MovingBucket[T](RingBucket[T]):
     """The cluster's end of a move, which answers while the application's handles refuse to."""
 
     def _is_affected_by_move(self) -> bool:
         return False
 
 
-class InternalBucket(RingBucket[T]):
+class InternalBucket[T](RingBucket[T]):
     """One of the platform's own buckets. The feature that uses it authorizes its callers."""
 
     def _check(self, operation: str) -> None:

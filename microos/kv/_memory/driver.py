@@ -15,7 +15,7 @@ Threads: node only.
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -65,8 +65,6 @@ from microos.ring.replica import Replica
 from microos.ring.reports import InSyncReport
 from microos.ring.ring import SLOTS, ReplicaOwner, slot_set
 from microos.settings import KvSettings
-
-T = TypeVar("T")
 
 REPORT_INTERVAL_MIN = 0.25
 """Minimum seconds between in-sync reports to the Raft leader."""
@@ -347,7 +345,7 @@ class StoreDriver(StoreCoordinator):
 
     # Operations.
 
-    def run_on_path(
+    def run_on_path[T](
         self,
         method: Callable[..., Coroutine[Any, Any, T]],
         *arguments: Any,
@@ -385,7 +383,7 @@ class StoreDriver(StoreCoordinator):
             return in_node(method(self, *arguments))
         return self._kernel.paths.run(self._on_path, method, arguments, needs_loop=needs_loop)
 
-    def _on_path(
+    def _on_path[T](
         self,
         path: DataPath | None,
         method: Callable[..., Coroutine[Any, Any, T]],

@@ -47,7 +47,6 @@ KINDS = ("call", "attempt", "handler")
 
 C = TypeVar("C")
 R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., Any])
 
 Middleware = Callable[[C, Callable[[C], Awaitable[R]]], Awaitable[R]]
 
@@ -242,7 +241,7 @@ Proceed = Callable[[OutgoingCall], Awaitable[Any]]
 CallMiddleware = Callable[[OutgoingCall, Proceed], Awaitable[Any]]
 
 
-def middleware(*kinds: str) -> Callable[[F], F]:
+def middleware[F: Callable[..., Any]](*kinds: str) -> Callable[[F], F]:
     """Return a decorator that restricts where a middleware function runs.
 
     A middleware function has the signature `(call, proceed)` and is registered with
@@ -274,13 +273,13 @@ def middleware(*kinds: str) -> Callable[[F], F]:
     return mark
 
 
-def filter_middleware(kind: str, middlewares: Iterable[F]) -> tuple[F, ...]:
+def filter_middleware[F: Callable[..., Any]](kind: str, middlewares: Iterable[F]) -> tuple[F, ...]:
     """Return the middleware of the given kind, in order."""
     assert kind in KINDS
     return tuple(each for each in middlewares if kind in getattr(each, "kinds", KINDS))
 
 
-def compose(
+def compose[C, R](
     middlewares: Sequence[Middleware[C, R]], innermost: Callable[[C], Awaitable[R]]
 ) -> Callable[[C], Awaitable[R]]:
     """Wrap a function in a chain of middleware, which is useful for testing middleware.
@@ -297,7 +296,7 @@ def compose(
     return innermost
 
 
-def _around(
+def _around[C, R](
     outer: Middleware[C, R], inner: Callable[[C], Awaitable[R]]
 ) -> Callable[[C], Awaitable[R]]:
     def proceed(call: C) -> Awaitable[R]:

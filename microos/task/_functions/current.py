@@ -6,7 +6,7 @@ Threads: any.
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from numbers import Real
-from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, overload
 
 from microos._base import limits
 from microos._base.python.arguments import require_seconds, require_str
@@ -18,8 +18,6 @@ from microos.task._records.progress import encode_progress
 if TYPE_CHECKING:
     from microos.task._client.assignments import Assignment
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 RETRY_DELAY_MAX = 365 * 86400.0
 
@@ -144,7 +142,7 @@ class CurrentTask(Handle):
         return f"<CurrentTask {self.name} {self.id}, attempt {self.attempt}>"
 
     @overload
-    def step(
+    def step[**P, R](
         self,
         name: str,
         function: Callable[P, Coroutine[Any, Any, R]],
@@ -153,7 +151,7 @@ class CurrentTask(Handle):
         **keywords: P.kwargs,
     ) -> Coroutine[Any, Any, R]: ...
     @overload
-    def step(
+    def step[**P, R](
         self, name: str, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Coroutine[Any, Any, R]: ...
     @any_thread
@@ -184,7 +182,7 @@ class CurrentTask(Handle):
         return self._running.steps().step(name, FunctionCall(function, arguments, keywords))
 
     @any_thread
-    def on_failure(
+    def on_failure[**P](
         self, name: str, task: Callable[P, Any], /, *arguments: P.args, **keywords: P.kwargs
     ) -> Coroutine[Any, Any, None]:
         """Register a compensation to run if this task fails permanently, expires or is cancelled.

@@ -5,7 +5,6 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from types import ModuleType
-from typing import TypeVar
 
 import pytest
 import trio
@@ -18,7 +17,6 @@ from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
-T = TypeVar("T")
 
 # The first three machines are the members, and the others are clients.
 ORDERS, STOCK, PAYMENT, WEB = (0, 1), 2, 3, 4
@@ -49,7 +47,7 @@ def shop(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Service]]:
     SERVERS.clear()
 
 
-async def insist(act: Callable[..., Awaitable[T]], *arguments: str) -> T:
+async def insist[T](act: Callable[..., Awaitable[T]], *arguments: str) -> T:
     for _ in range(100):
         with suppress(MicroosError):
             return await act(*arguments)

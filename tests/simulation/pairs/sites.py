@@ -12,7 +12,7 @@ from functools import cache
 from math import inf
 from random import Random
 from types import ModuleType
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from unittest.mock import patch
 
 import microos
@@ -23,8 +23,6 @@ from tests.support.pairs import judge, shop
 from tests.support.pairs.books import GUEST, PASSWORD, USERS, Books, Customers, Loss, now
 from tests.support.pairs.journal import SIMULATED, Entry
 from tests.support.pairs.outside import MAIL_SERVERS, PROVIDERS
-
-T = TypeVar("T")
 
 Way = Literal["stop", "power cut", "lost disk"]
 """How a machine goes down."""
@@ -213,7 +211,7 @@ class Site:
             raise microos.UnavailableError("no machine passes its readiness probe")
         return self.random.choice(nodes)
 
-    async def retry(self, action: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, action: Callable[[], Awaitable[T]]) -> T:
         """Repeat an action until it raises no microos error."""
         for _ in range(OPERATOR_ATTEMPTS):
             await self.awake()
@@ -224,7 +222,7 @@ class Site:
             await asyncio.sleep(RETRY_INTERVAL)
         raise OperatorError(repr(last_error))
 
-    async def operate(self, action: Callable[[microos.Node], Awaitable[T]]) -> T:
+    async def operate[T](self, action: Callable[[microos.Node], Awaitable[T]]) -> T:
         """Use any member as an administrator, and try again until that works."""
 
         async def attempt() -> T:

@@ -9,7 +9,6 @@ assert not any(check.errors.values())
 from base64 import b64encode
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 import trio
 
@@ -19,8 +18,6 @@ from microos.kv import Bucket
 from microos.settings import Settings
 from tests.support.scenarios.work import AGAIN, spread_calls
 from tests.support.simulator.scenario import Cluster
-
-T = TypeVar("T")
 
 SETTINGS = Settings.local(secret=b64encode(b"a" * 32).decode())
 """Issuing tokens requires a cluster secret."""
@@ -34,7 +31,7 @@ TIMEOUT = 1.0
 """The timeout, in seconds, of operations that need a quorum."""
 
 
-async def in_time(operation: Awaitable[T]) -> T:
+async def in_time[T](operation: Awaitable[T]) -> T:
     """Await an operation that was given `TIMEOUT`, and assert that it honors the timeout."""
     started = trio.current_time()
     try:

@@ -7,7 +7,7 @@ receiver, or extreme. The messages therefore get past the decoder and exercise t
 import random
 from collections.abc import Callable, Sequence
 from math import inf, nan
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
@@ -15,8 +15,6 @@ from msgspec import inspect
 from microos.ring.core import StoreCore
 from microos.ring.entry import pack_entry, version_bytes
 from microos.ring.version_clock import STAMP_MAX
-
-T = TypeVar("T")
 
 _INFO: dict[Any, inspect.Type] = {}
 
@@ -174,6 +172,6 @@ def mutate(rng: random.Random, data: bytes) -> bytes:
     return bytes(result)
 
 
-def _first(bounds: Sequence[T | None]) -> T:
+def _first[T](bounds: Sequence[T | None]) -> T:
     """Return the first bound that is set."""
     return next(bound for bound in bounds if bound is not None)

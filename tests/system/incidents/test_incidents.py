@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pytest
 from playwright.sync_api import Locator, Page, expect
@@ -32,7 +32,6 @@ pytestmark = [
     pytest.mark.alone,
 ]
 
-T = TypeVar("T")
 
 CLICKS_MAX = 3
 
@@ -69,7 +68,7 @@ class OnCall(NamedTuple):
     prometheus: Prometheus
     page: Page
 
-    def wait(self, condition: Callable[[], T], what: str) -> T:
+    def wait[T](self, condition: Callable[[], T], what: str) -> T:
         def poll() -> T:
             self.page.wait_for_timeout(250)  # The cluster needs the CPU more than the test does.
             return condition()

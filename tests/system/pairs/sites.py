@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 import httpx
 
@@ -25,8 +24,6 @@ from tests.support.pairs.books import GUEST, PASSWORD, USERS, Books, Customers, 
 from tests.support.pairs.journal import Entry, read_journal
 from tests.support.processes import free_port
 from tests.system.pairs.mail import newsletter
-
-T = TypeVar("T")
 
 ROOT = Path(__file__).parents[3]
 
@@ -260,7 +257,7 @@ class Site:
 
     # What the operator uses.
 
-    async def retry(self, action: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, action: Callable[[], Awaitable[T]]) -> T:
         """Repeat an action until it raises no microos error."""
         last_error: Exception = TimeoutError("the first attempt hasn't ended")
         with suppress(TimeoutError):
@@ -273,7 +270,7 @@ class Site:
                     await asyncio.sleep(0.5)
         raise OperatorError(repr(last_error))
 
-    async def operate(self, action: Callable[[microos.Node], Awaitable[T]]) -> T:
+    async def operate[T](self, action: Callable[[microos.Node], Awaitable[T]]) -> T:
         """Run a script, and try again until it works."""
 
         async def script() -> T:

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -73,10 +73,7 @@ class NodeSetup:
                 stream.abort()
 
 
-T = TypeVar("T")
-
-
-async def against(
+async def against[T](
     node: FakeNode,
     user: Callable[[ControlClient], T],
     *,

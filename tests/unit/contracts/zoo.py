@@ -11,13 +11,11 @@ from pathlib import Path
 from typing import (
     Annotated,
     Any,
-    Generic,
     Literal,
     NamedTuple,
     NotRequired,
     TypeAliasType,
     TypedDict,
-    TypeVar,
 )
 from uuid import UUID, uuid4
 
@@ -27,7 +25,6 @@ from pydantic import BaseModel, Field
 
 import microos
 
-T = TypeVar("T")
 NOON = dt.datetime(2027, 1, 1, 12, tzinfo=dt.UTC)
 MOST = Decimal("99999999999999.99")
 TODAY = NOON.date()
@@ -128,7 +125,7 @@ class Awkward(msgspec.Struct):
     later: dt.date | None = None
 
 
-class Page(BaseModel, Generic[T], extra="allow"):
+class Page[T](BaseModel, extra="allow"):
     items: list[T]
 
 

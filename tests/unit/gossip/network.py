@@ -10,7 +10,6 @@ import random
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 from itertools import count
-from typing import TypeVar
 
 from microos._base.encoding.codec import encode
 from microos._base.limits import DATAGRAM_HEADER, DATAGRAM_TRAILER
@@ -29,7 +28,6 @@ from microos.gossip.messages import (
 from microos.settings import GossipSettings
 from tests.support.seeds import current_seed
 
-N = TypeVar("N")
 WALL_MS = 1_700_000_000_000
 
 
@@ -199,7 +197,7 @@ class Simulation:
         views = [facts(process) for process in self.running]
         return all(view == views[0] for view in views)
 
-    def diagnostics(self, kind: type[N]) -> list[N]:
+    def diagnostics[N](self, kind: type[N]) -> list[N]:
         """Return the diagnostic events of one type from all processes."""
         every = [
             diagnostic

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeVar, TypeVarTuple
+from typing import Any, Protocol
 
 from microos._base.security.access import Authorizer
 from microos._base.timing.clock import SystemClock
@@ -17,9 +17,6 @@ from microos.rpc.messages import HandlerResponse
 from microos.service._service import Service
 from microos.service._serving import HandlerRunner, Middleware, serve_endpoints
 from microos.settings import RpcSettings
-
-A = TypeVarTuple("A")
-R = TypeVar("R")
 
 
 class Contract(Protocol):
@@ -74,7 +71,7 @@ class Node:
         response = await self.served[sent.endpoint](sent)
         return response.body if isinstance(response, HandlerResponse) else response
 
-    async def call(
+    async def call[*A, R](
         self,
         remote: Callable[[*A], Coroutine[Any, Any, R]],
         *args: *A,

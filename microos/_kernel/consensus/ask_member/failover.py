@@ -8,7 +8,6 @@ may still have been carried out, so a request must be safe to repeat.
 
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf
-from typing import TypeVar
 
 import msgspec
 
@@ -25,8 +24,6 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-
-R = TypeVar("R")
 
 RETRY_DELAYS = Backoff(0.05, 0.05)
 """The default number of seconds between a failure and the next attempt."""
@@ -142,7 +139,7 @@ class MemberAsker:
             self._clock, any_member.local.runtime.random("ask_member"), FAILED_MEMBER_BACKOFF
         )
 
-    async def ask(
+    async def ask[R](
         self,
         attempt: Callable[[NodeId, float], Awaitable[R]],
         deadline: float,

@@ -17,7 +17,6 @@ Threads: node only.
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import Generic, TypeVar
 
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.timing.backoff import Backoff
@@ -28,9 +27,6 @@ from microos._kernel.consensus.ask_member.failover import AnyMember, MemberAsker
 from microos.errors import MicroosError
 from microos.rpc.messages import LONG_POLL
 
-Q = TypeVar("Q")
-R = TypeVar("R")
-
 MEMBER_TIMEOUTS = Backoff(1.0, inf)
 """Seconds to wait for a member's response.
 
@@ -39,7 +35,7 @@ slow link.
 """
 
 
-class MemberQuery(Generic[Q, R]):
+class MemberQuery[Q, R]:
     """An endpoint for linearizable reads of a members-only state machine.
 
     Args:

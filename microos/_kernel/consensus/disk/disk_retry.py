@@ -1,19 +1,16 @@
 """Retries a write until a full disk has free space again."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from microos._base.timing.clock import Clock
 from microos._kernel.observability.diagnostics import DiskFull, DiskWritable
 from microos.errors import StorageError
 
-T = TypeVar("T")
-
 RETRY_DELAY = 1.0
 """Seconds between write attempts on a full disk."""
 
 
-async def retry_while_full(
+async def retry_while_full[T](
     clock: Clock,
     work: Callable[[], Awaitable[T]],
     on_diagnostic: Callable[[DiskFull | DiskWritable], None],

@@ -11,14 +11,11 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from threading import Thread
-from typing import TypeVar
 
 from microos._kernel.execution.portal.event_loop import CANCEL_TIMEOUT, AsyncioFrontEnd
 from microos._kernel.execution.portal.front_ends import AdapterFactory
 from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.portal.threads import BlockingFrontEnd
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -53,7 +50,7 @@ class BackgroundFrontEnd(AsyncioFrontEnd):
 
 
 @asynccontextmanager
-async def open_with_background_loop(  # det: closed by its own `async with`
+async def open_with_background_loop[T](  # det: closed by its own `async with`
     open_node: Callable[[AdapterFactory], AbstractAsyncContextManager[T]],
 ) -> AsyncIterator[T]:
     """Run a node whose `async def` functions have an event loop to themselves."""

@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from traceback import walk_tb
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -43,8 +43,6 @@ from microos._kernel.execution.portal.proxy import (
 )
 from microos._kernel.execution.portal.threads import BlockingFrontEnd
 from microos.errors import MicroosError
-
-T = TypeVar("T")
 
 CANCEL_TIMEOUT = 5.0
 """Seconds to wait for a cancelled coroutine to finish its cleanup, in case the cleanup hangs.
@@ -298,7 +296,7 @@ class AsyncioFrontEnd(FrontEnd):
         return run
 
 
-def run_beside_asyncio(
+def run_beside_asyncio[T](
     serve: Callable[[AdapterFactory], Awaitable[T]],
     around: Callable[[asyncio.AbstractEventLoop], AbstractContextManager[object]] = nullcontext,
 ) -> T:

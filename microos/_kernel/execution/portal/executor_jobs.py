@@ -15,12 +15,10 @@ from concurrent.futures import Future
 from contextvars import Context
 from inspect import getclosurevars, isfunction
 from types import coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from microos._base.python.internals import read_internal, warn_of_change
 from microos._kernel.execution.portal.activity import Activity, current_activity
-
-T = TypeVar("T")
 
 
 class ExecutorJobs:
@@ -31,7 +29,7 @@ class ExecutorJobs:
         self._jobs: dict[asyncio.Future[Any], Future[Any]] = {}
         """The executor jobs, keyed by the asyncio future that wraps each one."""
 
-    async def watch(self, running: Coroutine[Any, Any, T]) -> T:
+    async def watch[T](self, running: Coroutine[Any, Any, T]) -> T:
         """Await `running`, recording each job that it awaits directly.
 
         Jobs must be recorded as they are awaited, because the node receives no advance notice when
@@ -44,7 +42,7 @@ class ExecutorJobs:
         return await rest
 
     @coroutine
-    def watch_rest(self, running: Coroutine[Any, Any, T], waiter: Any) -> Generator[Any, Any, T]:
+    def watch_rest[T](self, running: Coroutine[Any, Any, T], waiter: Any) -> Generator[Any, Any, T]:
         """Like `watch`, for a coroutine whose first step has yielded `waiter`."""
         # This loop does what `await` does, except that it gets to see each future on its way from
         # the coroutine to the task.

@@ -5,7 +5,7 @@ import sys
 import threading
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -19,10 +19,8 @@ from tests.unit.admin.nodes import FakeNode, serving
 
 A, B = b"a" * 32, b"b" * 32
 
-T = TypeVar("T")
 
-
-async def against(
+async def against[T](
     user: Callable[[ControlClient], T],
     *,
     key: bytes | None = A,

@@ -9,13 +9,11 @@ from pathlib import PurePosixPath
 from typing import (
     Annotated,
     Any,
-    Generic,
     Literal,
     NamedTuple,
     NewType,
     TypeAliasType,
     TypedDict,
-    TypeVar,
 )
 from uuid import UUID, uuid4
 
@@ -24,8 +22,6 @@ import msgspec
 import pydantic
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
-
-T = TypeVar("T")
 
 
 class Color(enum.Enum):
@@ -47,7 +43,7 @@ Tree = TypeAliasType("Tree", "int | list[Tree] | dict[str, Tree]")
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box[T]:
     content: T
 
 
@@ -125,7 +121,7 @@ class Open(BaseModel):
     facts: dict[str, Any] = {}
 
 
-class Page(BaseModel, Generic[T]):
+class Page[T](BaseModel):
     items: list[T]
     next: Page[T] | None = None
 

@@ -15,7 +15,7 @@ from functools import partial, partialmethod
 from itertools import islice
 from pathlib import Path
 from string import ascii_lowercase
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import pytest
@@ -44,7 +44,6 @@ pytestmark = [
     pytest.mark.usefixtures("short_delays"),
 ]
 
-T = TypeVar("T")
 
 TIMEOUT = 180.0
 """Seconds to wait for a condition. A failover takes about five when the machine is idle."""
@@ -59,7 +58,7 @@ def cluster() -> Iterator[SecureKafka]:
         yield running
 
 
-def wait_for(condition: Callable[[], T], what: str) -> T:
+def wait_for[T](condition: Callable[[], T], what: str) -> T:
     """Poll a condition, and ignore the errors that a failover may cause."""
 
     def attempt() -> Any:
