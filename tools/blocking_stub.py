@@ -25,16 +25,6 @@ HEAD = """\
 # Generated from the methods of `microos.Node` by `make docs`. Do not edit.
 
 from contextlib import AbstractContextManager
-from typing import ParamSpec, TypeVar, TypeVarTuple
-"""
-
-VARIABLES = """
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
-K = TypeVar("K", bound=str | bytes)
-S = TypeVar("S")
-Arguments = TypeVarTuple("Arguments")
 """
 
 RENAMED = {
@@ -95,7 +85,7 @@ def stub() -> str:
         signatures.append(ast.unparse(signature))
     rest = "\n\n".join([LAZY, CURRENT_TASK, *signatures])
     imports = _imports(modules, {**classes, OPEN: rest}, names)
-    return _formatted("\n".join([HEAD, *imports, VARIABLES, *classes.values(), rest]))
+    return _formatted("\n".join([HEAD, *imports, *classes.values(), rest]))
 
 
 def _parse(module: str) -> ast.Module:
@@ -123,7 +113,9 @@ def _class(node: ast.ClassDef) -> ast.ClassDef:
                 if is_public and is_shown:
                     body.append(_method(part))
     bases = [base for base in node.bases if ast.unparse(base) not in INTERNAL_BASES]
-    return ast.ClassDef(node.name, bases, [], body or [ast.Expr(ast.Constant(...))], [])
+    return ast.ClassDef(
+        node.name, bases, body=body or [ast.Expr(ast.Constant(...))], type_params=node.type_params
+    )
 
 
 def _decorators(node: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
@@ -142,7 +134,10 @@ def _method(node: ast.FunctionDef | ast.AsyncFunctionDef) -> ast.FunctionDef:
     kept = [ast.Name(name) for name in _decorators(node) if name in ("overload", "property")]
     body: list[ast.stmt] = [ast.Expr(ast.Constant(...))]
     name = RENAMED.get(node.name, node.name)
-    return ast.fix_missing_locations(ast.FunctionDef(name, arguments, body, list(kept), result))
+    method = ast.FunctionDef(
+        name, arguments, body, list(kept), result, type_params=node.type_params
+    )
+    return ast.fix_missing_locations(method)
 
 
 def _imports(
@@ -170,8 +165,7 @@ def _imports(
                     defined = {target: name}
             for target in defined.keys() & used:
                 found.setdefault(target, {})[defined[target]] = None
-    here = {*handles, "P", "T", "R", "K", "S", "Arguments"}
-    for name in sorted(set(found) - here):
+    for name in sorted(found.keys() - handles):
         # A name must refer to the same object in every module that uses it.
         (module_name,) = found[name]
         yield f"from {module_name} import {name}"

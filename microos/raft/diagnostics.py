@@ -4,8 +4,6 @@ They are returned with each turn's effects and are used for logging, metrics, si
 tests. They never influence the core's behavior.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 from microos._base.types import Index, NodeId, Term
@@ -142,7 +140,7 @@ class LateWake(msgspec.Struct, frozen=True):
     by: float
 
 
-RaftDiagnostic: TypeAlias = (
+RaftDiagnostic = (
     BecameFollower
     | BecamePreCandidate
     | BecameCandidate

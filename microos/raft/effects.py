@@ -1,7 +1,5 @@
 """Inputs and outputs of the Raft core: events, effects and proposal results."""
 
-from typing import TypeAlias
-
 import msgspec
 
 from microos._base.types import Index, NodeId, Term
@@ -16,7 +14,7 @@ from microos.raft.entry import (
 )
 from microos.raft.messages import Message
 
-Event: TypeAlias = Message | BatchPersisted | EntriesApplied | PeerUnreachable | SnapshotSent
+Event = Message | BatchPersisted | EntriesApplied | PeerUnreachable | SnapshotSent
 """An input to `Raft.receive`: a message from another member or a report from the driver."""
 
 
@@ -89,4 +87,4 @@ class ProposalRejected(msgspec.Struct, frozen=True, gc=False):
     """`pending` if an earlier change isn't applied yet, or a `configuration.rejection_reason`."""
 
 
-Proposal: TypeAlias = ProposalAppended | ProposalForwarded | ProposalDropped
+Proposal = ProposalAppended | ProposalForwarded | ProposalDropped

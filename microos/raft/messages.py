@@ -21,7 +21,7 @@ Source: Ongaro, dissertation, §3, §3.10, §6.4, §9.6; etcd-io/raft, raftpb.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -189,7 +189,7 @@ class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True, tag=14, gc
     index: AnyIndex
 
 
-Message: TypeAlias = (
+Message = (
     PreVoteRequest
     | PreVoteResponse
     | VoteRequest

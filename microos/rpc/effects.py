@@ -8,7 +8,6 @@ Threads: any.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
 import msgspec
 
@@ -57,7 +56,7 @@ class CallCancelled(msgspec.Struct, frozen=True, gc=False):
     reason: CancelReason
 
 
-Event: TypeAlias = ResponseFrame | CallFailed | CallSent | CallArrived | CallCancelled
+Event = ResponseFrame | CallFailed | CallSent | CallArrived | CallCancelled
 
 
 class RpcEffects(msgspec.Struct, frozen=True):

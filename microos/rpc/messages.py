@@ -28,7 +28,7 @@ Threads: any.
 
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -66,7 +66,7 @@ Metadata = Annotated[
     ],
     Meta(max_length=limits.RPC_METADATA_PAIRS),
 ]
-Fact: TypeAlias = Annotated[str, Meta(max_length=FACT_BYTES)] | int | float | bool | None
+Fact = Annotated[str, Meta(max_length=FACT_BYTES)] | int | float | bool | None
 ShortString = Annotated[str, Meta(max_length=ERROR_NAME_CHARS)]
 Facts = Annotated[dict[ShortString, Fact], Meta(max_length=FACTS_MAX)]
 Blobs = Annotated[
@@ -299,7 +299,7 @@ class ClockResponse(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=Fals
     """The time on the caller's monotonic clock at which the response was sent."""
 
 
-Frame: TypeAlias = (
+Frame = (
     CallFrame
     | ResponseFrame
     | FailureFrame

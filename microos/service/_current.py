@@ -60,7 +60,7 @@ class Call(msgspec.Struct, frozen=True):
     """The ID of the calling node, taken from the connection."""
 
 
-class Resource[T_co]:
+class Resource[T]:
     """The value that a `Service.lifespan` hook yields, such as a connection pool.
 
     Don't instantiate this class; `Service.lifespan` returns it. Every node that hosts the service
@@ -80,10 +80,10 @@ class Resource[T_co]:
         self._service = service
         self._function = function
         self._name = f"{service}.{function.__name__}"
-        self._values: dict[object, T_co] = {}
+        self._values: dict[object, T] = {}
         """The yielded values, keyed by node."""
 
-    def get(self, node: object = None) -> T_co:
+    def get(self, node: object = None) -> T:
         """Return the value that the hook yielded. This method is thread-safe and does no I/O.
 
         Args:

@@ -6,15 +6,15 @@ Threads: any.
 """
 
 from datetime import UTC, datetime, timedelta, tzinfo
-from typing import TypeAlias, TypeGuard
+from typing import TypeGuard
 
-Duration: TypeAlias = float | timedelta
+Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
-Instant: TypeAlias = float | datetime
+Instant = float | datetime
 """A Unix time, or an aware `datetime`."""
 
-LocalTime: TypeAlias = datetime
+LocalTime = datetime
 """A naive `datetime`, as a wall clock shows it."""
 
 

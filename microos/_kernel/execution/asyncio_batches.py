@@ -8,17 +8,16 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import Context
 from functools import partial
-from typing import Generic
 
 from microos._kernel.execution.asyncio_scheduler import cancel_task
-from microos._kernel.execution.batches import J
+from microos._kernel.execution.batches import BatchJob
 from microos._kernel.execution.portal.activity import current_activity
 from microos._kernel.execution.portal.event_loop import wake
 from microos._kernel.execution.portal.executor_jobs import ExecutorJobs
 from microos._kernel.execution.portal.portal import Portal
 
 
-class AsyncioBatchRunner(Generic[J]):
+class AsyncioBatchRunner[J: BatchJob]:
     """Runs each job in an asyncio task of its own."""
 
     def __init__(

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 
@@ -46,10 +46,9 @@ from microos.errors import (
     UncertainError,
 )
 
-T = TypeVar("T")
-R = TypeVar("R")
-
-CommitBatch = Callable[[list[Sequence[T]], float, NodeSession | None], Awaitable[Sequence[R]]]
+type CommitBatch[T, R] = Callable[
+    [list[Sequence[T]], float, NodeSession | None], Awaitable[Sequence[R]]
+]
 """Commits one command, given each request's items, a timeout in seconds and the session.
 
 It returns one result for each request. It runs in the caller's thread, so it must keep to the rules

@@ -43,7 +43,7 @@ class _CachingNode(Protocol):
     kv: Kv
 
 
-class CachedFunction[**P, R_co, Done_co](Protocol):
+class CachedFunction[**P, R, Done](Protocol):
     """A function decorated with `cached`. Await its methods if it is an `async def` function.
 
     Example:
@@ -62,9 +62,9 @@ class CachedFunction[**P, R_co, Done_co](Protocol):
 
     __name__: str
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
-    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done_co:
+    def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done:
         """Invalidate the cached result for these arguments, cluster-wide.
 
         Once this method returns, calls to the cached function never receive a result whose
@@ -82,7 +82,7 @@ class CachedFunction[**P, R_co, Done_co](Protocol):
                 cancellation.
         """
 
-    def clear(self) -> Done_co:
+    def clear(self) -> Done:
         """Invalidate all of the function's cached results.
 
         This method returns once every result has been removed, which takes time proportional to the

@@ -8,7 +8,7 @@ from typing import Any
 
 from microos._kernel.execution.handle import in_caller
 from microos.kv._arguments import encode_key
-from microos.kv._bucket import BucketOptions, ConsistencyLevel, K
+from microos.kv._bucket import BucketOptions, ConsistencyLevel
 from microos.kv._bulk import values_of
 from microos.kv._caching.near_cache import NearRecord
 from microos.kv._memory.bucket import RingBucket
@@ -76,7 +76,7 @@ class NearCachedBucket[T](RingBucket[T]):
         return record.value is not None
 
     @in_caller
-    async def get_many(
+    async def get_many[K: str | bytes](
         self,
         keys: Collection[K],
         *,
@@ -110,7 +110,7 @@ class NearCachedBucket[T](RingBucket[T]):
         return entry
 
     @in_caller
-    async def _read_values(
+    async def _read_values[K: str | bytes](
         self, names: Mapping[K, bytes], consistency_one: bool, wait: float
     ) -> list[tuple[K, bytes]]:
         if consistency_one:

@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -145,9 +145,7 @@ class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=_Closable)
-
-Connector = Callable[[dict[str, Any]], tuple[C, Timeline | None]]
+type Connector[C: _Closable] = Callable[[dict[str, Any]], tuple[C, Timeline | None]]
 """Connects with the given libpq options, and returns the connection and its server's timeline."""
 
 Users = Callable[[], Sequence[str]]

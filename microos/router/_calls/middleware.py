@@ -29,7 +29,7 @@ Threads: any. An `OutgoingCall` moves along with its call, so only one thread us
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import chain
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -45,10 +45,7 @@ from microos.rpc.messages import REPEATABLE
 
 KINDS = ("call", "attempt", "handler")
 
-C = TypeVar("C")
-R = TypeVar("R")
-
-Middleware = Callable[[C, Callable[[C], Awaitable[R]]], Awaitable[R]]
+type Middleware[C, R] = Callable[[C, Callable[[C], Awaitable[R]]], Awaitable[R]]
 
 
 class EndpointContract(Protocol):

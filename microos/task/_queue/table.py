@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf
 from struct import Struct
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import msgspec
 from sortedcontainers import SortedList  # type: ignore[import-untyped]
@@ -102,7 +102,7 @@ DETAILS_DROPPED = "only its outcome was kept, because of `task.quota` or `task.r
 CANCELLED_FATE = "was cancelled"
 """How the error of a task ends whose dependency was cancelled or has expired."""
 
-Index: TypeAlias = Any
+Index = Any
 """A `SortedList` of entries."""
 
 RunStage = Literal["active", "waiting", "failed"]
