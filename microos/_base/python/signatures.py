@@ -4,19 +4,17 @@ Threads: any.
 """
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
 
-def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return a function's signature, even if its annotations can't be evaluated.
 
-    Since Python 3.14, an unquoted annotation may name a class that is defined later, or imported
-    only under `TYPE_CHECKING`. By default, `inspect.signature` then raises `NameError`.
+    An annotation may name a class that is defined later, or imported only under `TYPE_CHECKING`.
+    By default, `inspect.signature` then raises `NameError`.
     """
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(
+        function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+    )

@@ -23,6 +23,7 @@ from typing import (
     NamedTuple,
     NotRequired,
     Required,
+    TypeAliasType,
     TypeVar,
     Union,
     get_args,
@@ -203,10 +204,6 @@ def hints_of(function: Any) -> dict[str, Any]:
     names = {name for hint in hints.values() for name in _forward_references(hint)}
     module = inspect.unwrap(function).__globals__
     if not names or not names <= module.keys():
-        return hints
-    try:
-        from typing import TypeAliasType  # Installed along with pydantic.
-    except ImportError:
         return hints
     aliases = {name: TypeAliasType(name, module[name]) for name in names}
     return get_type_hints(function, localns=aliases, include_extras=True)

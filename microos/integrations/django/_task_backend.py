@@ -15,7 +15,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
 from importlib import import_module
-from inspect import getattr_static, iscoroutinefunction, signature
+from inspect import getattr_static, iscoroutinefunction
 from traceback import format_exception
 from typing import Any, Self
 from uuid import uuid4
@@ -30,6 +30,7 @@ from django.utils import timezone
 
 from microos._base.failures.exceptions import mark_as_request_error
 from microos._base.python.extras import missing_extra
+from microos._base.python.signatures import signature_of
 from microos._base.telemetry.identity import identity
 from microos._base.values import copy_data
 from microos._endpoints.remote import DECLARATION
@@ -66,14 +67,6 @@ else:
         from django_tasks.utils import normalize_json as as_json
     except ImportError as error:
         raise ImportError(missing_extra("django.tasks on Django 5", "django-tasks")) from error
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    # Annotations may use names that exist only for type checkers.
-    _signature = partial(signature, annotation_format=Format.FORWARDREF)
-else:
-    _signature = signature
 
 OPTIONS = (*TaskOptions.__annotations__, "raises")
 """The parameters of `Service.task` that a backend's `OPTIONS` can set, in either case."""
@@ -404,7 +397,7 @@ class _Attempt:
             self.arguments.insert(0, base.TaskContext(task_result=self._result))
 
         # A decorator may supply arguments, so the signature behind it is only grounds for doubt.
-        accepted = _signature(self.task.func, follow_wrapped=is_attempt_strict())
+        accepted = signature_of(self.task.func, follow_wrapped=is_attempt_strict())
         try:
             accepted.bind(*self.arguments, **call.kwargs)
         except TypeError as error:
@@ -487,7 +480,7 @@ def _describe_known_tasks() -> bytes:
     """Encode the tasks' signatures for a fingerprint. Defaults are omitted, as their reprs vary."""
     described = []
     for path, function in sorted(_known_functions.items()):
-        parameters = _signature(function).parameters.values()
+        parameters = signature_of(function).parameters.values()
         shape = [(each.name, each.kind, each.default is each.empty) for each in parameters]
         described.append((path, shape))
     return msgspec.json.encode(described)

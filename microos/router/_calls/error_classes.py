@@ -20,11 +20,12 @@ Threads: any.
 
 import logging
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import InitVar
 from dis import get_instructions
-from inspect import get_annotations, isfunction
+from inspect import isfunction
 from typing import Any, ClassVar, get_origin, get_type_hints
 
 import msgspec
@@ -148,7 +149,7 @@ def _hint(kind: type[MicroosError], name: str) -> Any:
         for owner, key in ((base, name), (vars(base).get("__init__"), parameter)):
             with suppress(Exception):
                 # Resolve only this annotation, because another one may be unresolvable.
-                annotation = _annotations(owner)[key]
+                annotation = get_annotations(owner, format=Format.FORWARDREF)[key]
                 holder = type("Holder", (), {"__annotations__": {key: annotation}})
                 module = getattr(sys.modules.get(base.__module__), "__dict__", {})
                 return get_type_hints(holder, dict(vars(base)), module, include_extras=True)[key]
@@ -157,14 +158,6 @@ def _hint(kind: type[MicroosError], name: str) -> Any:
 
 def _declares_nothing(base: type) -> bool:
     return base.__module__ == "builtins" or is_microos_module(base.__module__)
-
-
-def _annotations(owner: Any) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return get_annotations(owner, format=Format.FORWARDREF)
-    return get_annotations(owner)
 
 
 def _is_pseudo_field(hint: Any) -> bool:

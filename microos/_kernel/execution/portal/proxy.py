@@ -13,7 +13,6 @@ Threads: any. A proxy only caches wrappers, so it does no harm if two threads cr
 
 import functools
 import inspect
-import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from inspect import getdoc, getmembers, iscoroutinefunction, isfunction
@@ -236,22 +235,11 @@ def _proxy_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]
         call = _proxy_node_method(method, front_end)
     functools.update_wrapper(call, method)
     if is_awaited(function) and not front_end.is_blocking:
-        _mark_as_coroutine_function(call)
+        # Tell frameworks that they have to await the result. Otherwise, Starlette's
+        # `BackgroundTasks` and the like would call it in a thread and drop the coroutine, so that
+        # the operation never runs.
+        inspect.markcoroutinefunction(call)
     return call
-
-
-def _mark_as_coroutine_function(function: Any) -> None:
-    """Tell frameworks that they have to await the result of a `def` function.
-
-    Otherwise, Starlette's `BackgroundTasks` and the like would call it in a thread and drop the
-    coroutine, so that the operation never runs.
-    """
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    else:
-        import asyncio.coroutines  # Applications with other front ends needn't load asyncio.
-
-        function._is_coroutine = asyncio.coroutines._is_coroutine  # type: ignore[attr-defined]
 
 
 def _proxy_coroutine_method(method: MethodType, front_end: FrontEnd) -> Callable[..., Any]:
