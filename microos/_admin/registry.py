@@ -32,6 +32,7 @@ import msgspec
 from microos._admin.output import AbsenceCheck, Renderer
 from microos._admin.short_ids import ShortId
 from microos._base.failures.excerpts import shortened
+from microos._base.python.signatures import signature_of
 from microos._base.security.access import (
     ADMIN,
     POLICY_LOAD_TIMEOUT,
@@ -160,7 +161,7 @@ class AdminOperation:
         return {
             parameter.name: OperationParameter(
                 name=parameter.name,
-                type=self._evaluate(parameter.annotation),
+                type=parameter.annotation,
                 default=parameter.default,
                 is_positional=parameter.kind is not parameter.KEYWORD_ONLY,
                 help=helps.get(parameter.name, ""),
@@ -184,7 +185,7 @@ class AdminOperation:
     @cached_property
     def result(self) -> Any:
         """The type of the result, or of each item of a stream."""
-        returned = self._evaluate(self._signature.return_annotation)
+        returned = self._signature.return_annotation
         return get_args(returned)[0] if self.is_stream else returned
 
     @cached_property
@@ -262,15 +263,11 @@ class AdminOperation:
 
     @cached_property
     def _signature(self) -> inspect.Signature:
-        return inspect.signature(self.function)
+        return signature_of(self.function)
 
     @property
     def _paragraphs(self) -> list[str]:
         return inspect.cleandoc(self.function.__doc__ or "").split("\n\n")
-
-    def _evaluate(self, annotation: Any) -> Any:
-        is_deferred = isinstance(annotation, str)
-        return eval(annotation, self.function.__globals__) if is_deferred else annotation
 
 
 @dataclass

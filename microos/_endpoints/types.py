@@ -120,7 +120,7 @@ def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> Handl
         raise TypeError(f"{name}: a handler must be a function, got {handler!r}")
 
     given_hints = _resolve_hints(name, handler)
-    parameters = list(inspect.signature(handler).parameters.values())
+    parameters = list(signature_of(handler).parameters.values())
     for parameter in parameters:
         if parameter.kind in VARIADIC:
             raise TypeError(

@@ -137,7 +137,9 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
     # thread pool. The identity must be set in the request's own task, which takes an `async def`.
     from_verified_token = Depends(_token_verifier(scope))
 
-    async def set_identity(request: Any, identity: Any = from_verified_token) -> AsyncIterator[Any]:
+    async def set_identity(
+        request: HTTPConnection, identity: Any = from_verified_token
+    ) -> AsyncIterator[Any]:
         # A boundary keeps the identity from leaking into the connection's next request. In a
         # mounted app, the router is the outer app's, so both need one.
         _RequestBoundary.install(request.scope["app"])
@@ -145,9 +147,6 @@ def requires(scope: str | NoParentheses = "") -> Callable[..., Any]:
         with _RouteIdentity(identity):
             yield identity
 
-    # Written as an annotation, this would be a string that names a local import, which FastAPI
-    # can't resolve.
-    set_identity.__annotations__["request"] = HTTPConnection
     return set_identity
 
 

@@ -71,21 +71,11 @@ from microos.task._functions.context import TaskContext, task_contexts
 from microos.task._functions.function import TaskEndpoint, TaskOptions, resolve_options, takes_tick
 from microos.task._schedules.cron import CronSchedule
 
-"""The value that a lifespan hook yields."""
-
-"""An RPC handler."""
-
 MESSAGE_TIMEOUT = 60.0
 """The default timeout for message handlers, in seconds."""
 
 _EVENTS = "__microos_events__"
 """Gives a handler its service's events, because a task's child process imports only the handler."""
-
-"""A message handler."""
-
-"""A health check."""
-
-"""A leader task."""
 
 
 class Service:

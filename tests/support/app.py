@@ -31,8 +31,6 @@ is set. The marker `app` changes that:
     @pytest.mark.app(roles=["client"])        the test chooses the role of each node itself
 """
 
-import __future__
-
 import ast
 import asyncio
 import contextlib
@@ -267,8 +265,7 @@ def without_async(module: ModuleType, *classes: str) -> dict[str, Any]:
     ]
     rewrite_asserts(tree, source, path)
     namespace = {**vars(module), **SYNC_NAMES}
-    flags = __future__.annotations.compiler_flag if "annotations" in vars(module) else 0
-    exec(compile(tree, path, "exec", flags, dont_inherit=True), namespace)
+    exec(compile(tree, path, "exec"), namespace)
     return namespace
 
 

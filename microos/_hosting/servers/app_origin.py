@@ -9,6 +9,7 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
+from microos._base.python.signatures import signature_of
 from microos._hosting.servers import gunicorn
 from microos.task._functions.context import AppOrigin
 
@@ -56,7 +57,7 @@ def _arguments_of(frame: FrameType, function: Callable[..., Any]) -> tuple[objec
     if caller is not None and caller.f_globals.get("__name__") in FACTORY_CALLERS:
         with suppress(KeyError):
             return caller.f_locals["args"], caller.f_locals["kwargs"]
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     bound = signature.bind_partial()
     bound.arguments.update({each: frame.f_locals[each] for each in signature.parameters})
     return bound.args, bound.kwargs

@@ -122,7 +122,7 @@ def declared_fields(kind: type[MicroosError]) -> dict[str, Any]:
     names: list[str] = []
     for base in reversed(kind.__mro__):
         if not _declares_nothing(base):
-            names += _annotations(base)
+            names += get_annotations(base, format=Format.FORWARDREF)
             names += _stored_parameters(vars(base).get("__init__"))
     hints = {name: _hint(kind, name) for name in dict.fromkeys(names) if _is_public(name)}
     return {name: hint for name, hint in hints.items() if not _is_pseudo_field(hint)}

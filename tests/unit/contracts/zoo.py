@@ -14,7 +14,6 @@ from typing import (
     Literal,
     NamedTuple,
     NotRequired,
-    TypeAliasType,
     TypedDict,
 )
 from uuid import UUID, uuid4
@@ -138,7 +137,7 @@ class Empty(BaseModel):
     pass
 
 
-Nested = TypeAliasType("Nested", "int | list[Nested]")
+type Nested = int | list[Nested]
 
 
 class Other:

@@ -12,7 +12,6 @@ from typing import (
     Literal,
     NamedTuple,
     NewType,
-    TypeAliasType,
     TypedDict,
 )
 from uuid import UUID, uuid4
@@ -39,7 +38,7 @@ class Score(float):
 
 
 UserId = NewType("UserId", int)
-Tree = TypeAliasType("Tree", "int | list[Tree] | dict[str, Tree]")
+type Tree = int | list[Tree] | dict[str, Tree]
 
 
 @dataclasses.dataclass
