@@ -12,7 +12,7 @@ from collections.abc import (
 )
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Any, Self, overload
 
 from microos._base.security.access import Identity
 from microos._base.security.audit import AuditRecord
@@ -64,13 +64,6 @@ from microos.sync._messages import LockOwner, LockWaiter
 from microos.task._records.record import TaskDetails, TaskState, TaskStatus
 from microos.trace._traces import Trace, TraceSearchResult
 
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
-K = TypeVar("K", bound=str | bytes)
-S = TypeVar("S")
-Arguments = TypeVarTuple("Arguments")
-
 class Node:
     discovery: Discovery
     router: Router
@@ -89,7 +82,7 @@ class Node:
     monitor: Monitor
 
     @overload
-    def call(
+    def call[**P, R](
         self,
         callee: Callable[P, Coroutine[Any, Any, R]],
         /,
@@ -97,7 +90,7 @@ class Node:
         **keywords: P.kwargs,
     ) -> R: ...
     @overload
-    def call(
+    def call[**P, R](
         self,
         callee: Callable[P, AsyncIterator[R] | Iterator[R]],
         /,
@@ -105,7 +98,7 @@ class Node:
         **keywords: P.kwargs,
     ) -> Stream[R]: ...
     @overload
-    def call(
+    def call[*Arguments, R](
         self,
         callee: Callable[[*Arguments], Coroutine[Any, Any, R]],
         /,
@@ -119,7 +112,7 @@ class Node:
         fallback: Fallback = ...,
     ) -> R: ...
     @overload
-    def call(
+    def call[*Arguments, R](
         self,
         callee: Callable[[*Arguments], AsyncIterator[R] | Iterator[R]],
         /,
@@ -133,7 +126,7 @@ class Node:
         fallback: Fallback = ...,
     ) -> Stream[R]: ...
     @overload
-    def call(
+    def call[*Arguments, R](
         self,
         callee: Callable[[*Arguments], R],
         /,
@@ -147,7 +140,9 @@ class Node:
         fallback: Fallback = ...,
     ) -> R: ...
     @overload
-    def call(self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> R: ...
+    def call[**P, R](
+        self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> R: ...
     def with_options(
         self,
         *,
@@ -161,7 +156,7 @@ class Node:
     ) -> Caller: ...
     def publish(self, topic: str, message: Any) -> int: ...
     @overload
-    def subscribe(self, *patterns: str, type: type[T], group: str = ...) -> MessageReader[T]: ...
+    def subscribe[T](self, *patterns: str, type: type[T], group: str = ...) -> MessageReader[T]: ...
     @overload
     def subscribe(
         self, *patterns: str, type: Any = ..., group: str = ...
@@ -190,7 +185,7 @@ class Node:
 
 class Caller:
     @overload
-    def call(
+    def call[**P, R](
         self,
         callee: Callable[P, Coroutine[Any, Any, R]],
         /,
@@ -198,7 +193,7 @@ class Caller:
         **keywords: P.kwargs,
     ) -> R: ...
     @overload
-    def call(
+    def call[**P, R](
         self,
         callee: Callable[P, AsyncIterator[R] | Iterator[R]],
         /,
@@ -206,16 +201,18 @@ class Caller:
         **keywords: P.kwargs,
     ) -> Stream[R]: ...
     @overload
-    def call(self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs) -> R: ...
+    def call[**P, R](
+        self, callee: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
+    ) -> R: ...
 
-class ClosableIterator(Generic[T]):
+class ClosableIterator[T]:
     def __iter__(self) -> Self: ...
     def __next__(self) -> T: ...
     def __enter__(self) -> Self: ...
     def __exit__(self, *exception: object) -> None: ...
     def close(self) -> None: ...
 
-class Stream(ClosableIterator[T]):
+class Stream[T](ClosableIterator[T]):
     def __next__(self) -> T: ...
     def close(self) -> None: ...
 
@@ -371,7 +368,9 @@ class Config:
     def watch(
         self, path: str, *, namespace: str | None = ..., secrets: SecretsMode = ...
     ) -> Watch[ConfigItem]: ...
-    def value(self, path: str, type: type[T], *, namespace: str | None = ...) -> ConfigValue[T]: ...
+    def value[T](
+        self, path: str, type: type[T], *, namespace: str | None = ...
+    ) -> ConfigValue[T]: ...
     def check(
         self, name: str, value: Any, *, namespace: str | None = ..., timeout: float = ...
     ) -> tuple[ConfigErrorDetail, ...]: ...
@@ -426,7 +425,7 @@ class Config:
         self, path: str = ..., *, namespace: str | None = ...
     ) -> tuple[ConfigSource, ...]: ...
 
-class ConfigValue(Generic[T]):
+class ConfigValue[T]:
     @property
     def current(self) -> T: ...
     @property
@@ -437,12 +436,12 @@ class ConfigValue(Generic[T]):
     def update(self, change: Callable[[T], T], *, timeout: float | None = ...) -> T: ...
     def watch(self) -> Watch[T]: ...
 
-class Watch(ClosableIterator[T]):
+class Watch[T](ClosableIterator[T]):
     def __next__(self) -> T: ...
 
 class Databases:
     @overload
-    def table(self, name: str, type: type[T], *, database: str) -> Table[T]: ...
+    def table[T](self, name: str, type: type[T], *, database: str) -> Table[T]: ...
     @overload
     def table(self, name: str, type: Any = ..., *, database: str) -> Table[Any]: ...
     def serve(self, name: str, url: Any, *, threads: int = ...) -> None: ...
@@ -453,13 +452,13 @@ class Databases:
     ) -> dict[str, dict[str, FieldKind]]: ...
     def deregister(self, name: str, *, table: str = ..., timeout: float = ...) -> None: ...
 
-class Scan(ClosableIterator[tuple[K, T]], Generic[K, T]):
+class Scan[K, T](ClosableIterator[tuple[K, T]]):
     def __next__(self) -> tuple[K, T]: ...
 
-class KeyWatch(ClosableIterator[S]):
+class KeyWatch[S](ClosableIterator[S]):
     def __next__(self) -> S: ...
 
-class Table(Generic[T]):
+class Table[T]:
     def read(self, id: str, *, timeout: float | None = ...) -> Record[T] | None: ...
     def search(
         self,
@@ -542,12 +541,12 @@ class Discovery:
         self, node: str = ..., *, after: float = ..., limit: int = ..., offset: int = ...
     ) -> list[Heartbeat]: ...
 
-class EventReader(ClosableIterator[Event[T]]):
+class EventReader[T](ClosableIterator[Event[T]]):
     def __next__(self) -> Event[T]: ...
 
 class Events:
     @overload
-    def topic(self, topic: str, type: type[T]) -> Topic[T]: ...
+    def topic[T](self, topic: str, type: type[T]) -> Topic[T]: ...
     @overload
     def topic(self, topic: str, type: Any = ...) -> Topic[Any]: ...
     def failing(
@@ -589,13 +588,13 @@ class Events:
         timeout: float = ...,
     ) -> Retention: ...
 
-class MessageReader(ClosableIterator[Message[T]]):
+class MessageReader[T](ClosableIterator[Message[T]]):
     @property
     def dropped(self) -> int: ...
     def __enter__(self) -> Self: ...
     def __next__(self) -> Message[T]: ...
 
-class Topic(Generic[T]):
+class Topic[T]:
     def publish(
         self,
         value: T,
@@ -629,7 +628,7 @@ class Topic(Generic[T]):
         metadata: Mapping[str, str] | None = ...,
     ) -> EventReader[T]: ...
 
-class Bucket(Generic[T]):
+class Bucket[T]:
     def get(
         self,
         key: str | bytes,
@@ -651,7 +650,7 @@ class Bucket(Generic[T]):
         consistency: ConsistencyLevel | None = ...,
         timeout: float | None = ...,
     ) -> bool: ...
-    def get_many(
+    def get_many[K: str | bytes](
         self,
         keys: Collection[K],
         *,
@@ -683,7 +682,7 @@ class Bucket(Generic[T]):
         consistency: ConsistencyLevel | None = ...,
         timeout: float | None = ...,
     ) -> Version: ...
-    def put_many(
+    def put_many[K: str | bytes](
         self,
         values: Mapping[K, T],
         *,
@@ -699,7 +698,7 @@ class Bucket(Generic[T]):
         consistency: ConsistencyLevel | None = ...,
         timeout: float | None = ...,
     ) -> Version: ...
-    def delete_many(
+    def delete_many[K: str | bytes](
         self,
         keys: Collection[K],
         *,
@@ -727,7 +726,7 @@ class Bucket(Generic[T]):
 
 class Kv:
     @overload
-    def bucket(
+    def bucket[T](
         self,
         name: str,
         type: type[T],
@@ -862,7 +861,7 @@ class CurrentTask:
     attempt: int
 
     @overload
-    def step(
+    def step[**P, R](
         self,
         name: str,
         function: Callable[P, Coroutine[Any, Any, R]],
@@ -871,10 +870,10 @@ class CurrentTask:
         **keywords: P.kwargs,
     ) -> R: ...
     @overload
-    def step(
+    def step[**P, R](
         self, name: str, function: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> R: ...
-    def on_failure(
+    def on_failure[**P](
         self, name: str, task: Callable[P, Any], /, *arguments: P.args, **keywords: P.kwargs
     ) -> None: ...
     def idempotency_key(self, step: str | None = ...) -> str: ...
@@ -882,11 +881,11 @@ class CurrentTask:
 
 class Tasks:
     @overload
-    def enqueue(
+    def enqueue[**P, R](
         self, task: Callable[P, Coroutine[Any, Any, R]], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
     @overload
-    def enqueue(
+    def enqueue[*Arguments, R](
         self,
         task: Callable[[*Arguments], Coroutine[Any, Any, R]],
         /,
@@ -901,7 +900,7 @@ class Tasks:
         timeout: float | None = ...,
     ) -> TaskHandle[R]: ...
     @overload
-    def enqueue(
+    def enqueue[*Arguments, R](
         self,
         task: Callable[[*Arguments], R],
         /,
@@ -916,10 +915,10 @@ class Tasks:
         timeout: float | None = ...,
     ) -> TaskHandle[R]: ...
     @overload
-    def enqueue(
+    def enqueue[**P, R](
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
-    def enqueue_many(
+    def enqueue_many[*Arguments](
         self,
         task: Callable[[*Arguments], Any],
         arguments: Iterable[tuple[*Arguments,]],
@@ -945,9 +944,9 @@ class Tasks:
         timeout: float | None = ...,
     ) -> TaskEnqueuer: ...
     @overload
-    def get(self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
+    def get[R](self, id: str, task: Callable[..., Coroutine[Any, Any, R]]) -> TaskHandle[R]: ...
     @overload
-    def get(self, id: str, task: Callable[..., R]) -> TaskHandle[R]: ...
+    def get[R](self, id: str, task: Callable[..., R]) -> TaskHandle[R]: ...
     @overload
     def get(self, id: str, task: None = ...) -> TaskHandle[Any]: ...
     def search(
@@ -970,15 +969,15 @@ class Tasks:
 
 class TaskEnqueuer:
     @overload
-    def enqueue(
+    def enqueue[**P, R](
         self, task: Callable[P, Coroutine[Any, Any, R]], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
     @overload
-    def enqueue(
+    def enqueue[**P, R](
         self, task: Callable[P, R], /, *arguments: P.args, **keywords: P.kwargs
     ) -> TaskHandle[R]: ...
 
-class TaskHandle(Generic[R]):
+class TaskHandle[R]:
     id: str
     created: bool
 
