@@ -191,13 +191,11 @@ def _used_schemas(contract: ServiceContract) -> Iterator[Schema]:
 
 def _with_tidy_imports(module: ast.Module) -> str:
     """Return the source of a module, with only the imports that it uses, merged and sorted."""
-    used = {"annotations"}  # This keeps the import from `__future__`.
-    for node in ast.walk(module):
-        match node:
-            case ast.Name(name, ast.Load()):
-                used.add(name)
-            case ast.Call(ast.Name("TypeAliasType"), [_, ast.Constant(str(quoted))]):
-                used.update(re.findall(r"\w+", quoted))  # A recursive alias has its type in quotes.
+    used = {
+        node.id
+        for node in ast.walk(module)
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)
+    }
 
     docstring, *statements = module.body
     imports = [each for each in statements if isinstance(each, ast.Import | ast.ImportFrom)]

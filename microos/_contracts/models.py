@@ -267,7 +267,7 @@ class GeneratedModels:
         return self._value(schema, None) == "None"
 
     def _aliases(self, aliases: Mapping[str, Schema]) -> list[str]:
-        """Define each alias after those that it needs, or in quotes if it is recursive."""
+        """Define each alias after those that it needs, or lazily if it is recursive."""
         # Blank out the classes, so that only a chain of aliases counts as a need or a cycle.
         without_classes = {name: aliases.get(name, {}) for name in self._definitions}
         needs = {name: reachable(each, without_classes) for name, each in aliases.items()}
@@ -277,7 +277,7 @@ class GeneratedModels:
             alias = self._names[name]
             value = self.annotation(aliases[name])
             if name in needs[name]:
-                statements.append(f"{alias} = TypeAliasType({literal(alias)}, {literal(value)})")
+                statements.append(f"type {alias} = {value}")
             else:
                 statements.append(f"{alias}: TypeAlias = {value}")
         return statements
@@ -360,7 +360,7 @@ def _run_library(outline: Schema) -> ast.Module:
         outline,
         input_file_type=library.InputFileType.JsonSchema,
         output_model_type=library.DataModelType.PydanticV2BaseModel,
-        target_python_version=library.PythonVersion.PY_311,
+        target_python_version=library.PythonVersion.PY_314,
         output_datetime_class=library.DatetimeClassType.Datetime,
         use_tuple_for_fixed_items=True,
         use_subclass_enum=True,

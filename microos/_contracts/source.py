@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from keyword import iskeyword
 
 IMPORTS = """\
-from __future__ import annotations
 import re
 from collections.abc import AsyncIterator
 from datetime import date, datetime, time, timedelta
@@ -18,7 +17,6 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 from uuid import UUID
 from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, NaiveDatetime
 from pydantic import SecretBytes, SecretStr
-from typing_extensions import TypeAliasType
 import microos
 """
 """All that a client may import."""

@@ -24,9 +24,6 @@ STANDARD_DATABASES = {"_dbm", "_gdbm", "_sqlite3"}
 LARGE_IMPORT = 10_000
 """The number of new objects from which it pays to spare them two collections."""
 
-FROZEN_BY_PYTHON_MAX = 1000
-"""Python 3.12 starts with a few hundred frozen objects, whereas any `gc.freeze` adds thousands."""
-
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
@@ -71,7 +68,7 @@ def skip_last_collections() -> None:
 
 def _freeze_if_harmless() -> None:
     """Skip the garbage collection at exit, unless some object still needs its finalizer."""
-    if gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX:
+    if gc.get_freeze_count():
         # We can't see what the host has frozen. That may include an open file, which is flushed
         # only if the collector frees the newer objects that refer to it.
         return

@@ -6,7 +6,7 @@ import sys
 
 def run(code: str) -> str:
     """Run a script to completion and return its output."""
-    # Since 3.12, Python warns about forking a process that has threads.
+    # Python warns about forking a process that has threads.
     command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", code]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     # A node reports a stall whenever the machine is busy.

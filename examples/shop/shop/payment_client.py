@@ -2,8 +2,6 @@
 
 """A client for the service payment."""
 
-from __future__ import annotations
-
 from typing import Any, Final, TypeAlias
 
 import microos

@@ -273,8 +273,5 @@ def _clear_traceback(error: BaseException) -> None:
         # `clear` would close it. Python only tracks a frame once its function has ended.
         if gc.is_tracked(frame):
             frame.clear()
-            # Before Python 3.13, a frame keeps a copy of its variables if a tool such as Sentry has
-            # read them. Reading them again brings that copy up to date.
-            frame.f_locals  # noqa: B018
             # A frame takes no attributes of ours, but this flag has no other use once it has ended.
             frame.f_trace_lines = False

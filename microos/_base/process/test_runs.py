@@ -6,7 +6,6 @@ Threads: any.
 import os
 import sys
 import time
-from contextlib import suppress
 from types import FrameType
 from typing import NamedTuple
 
@@ -79,10 +78,8 @@ def current_test_run() -> RunOrigin | None:
 
 def _is_inside_runner(innermost: FrameType) -> bool:
     frame: FrameType | None = innermost
-    # If the frame's thread is running meanwhile, Python 3.11 can return junk for `f_back`.
-    with suppress(AttributeError):
-        while frame is not None:
-            if frame.f_globals.get("__name__") in RUNNERS:
-                return True
-            frame = frame.f_back
+    while frame is not None:
+        if frame.f_globals.get("__name__") in RUNNERS:
+            return True
+        frame = frame.f_back
     return False

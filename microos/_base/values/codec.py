@@ -134,7 +134,7 @@ def _remedy(problem: str) -> str:
     if "unions" in problem:
         return "union members must be pydantic models or msgspec Structs with tag=True"
     if "ForwardRef" in problem:
-        return "avoid forward references, and declare recursive aliases with TypeAliasType"
+        return "avoid forward references, and declare recursive aliases with a `type` statement"
     return SUPPORTED
 
 
@@ -715,8 +715,7 @@ def _pydantic_validator(hint: Any, shape: Shape) -> Any:
     except TypeError:
         if needs_pydantic:
             raise
-        # msgspec can take over. For example, pydantic rejects `typing.TypedDict` on Python 3.11.
-        return None
+        return None  # msgspec can take over.
 
 
 # msgspec hooks for the classes that it doesn't support natively.

@@ -13,7 +13,6 @@ import sys
 import threading
 import time
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
@@ -30,11 +29,8 @@ REPLACEMENT_DELAY = 0.7
 
 def stack_of(thread: threading.Thread) -> list[FrameType]:
     """Return a thread's frames, innermost first."""
-    while True:
-        innermost = sys._current_frames().get(thread.ident or 0)
-        # If that thread is running meanwhile, Python 3.11 can return junk for `f_back`.
-        with suppress(AttributeError):
-            return [] if innermost is None else [frame for frame, _ in walk_stack(innermost)]
+    innermost = sys._current_frames().get(thread.ident or 0)
+    return [] if innermost is None else [frame for frame, _ in walk_stack(innermost)]
 
 
 def own_stack() -> list[FrameType]:

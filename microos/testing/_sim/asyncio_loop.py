@@ -164,7 +164,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         outer_loop = asyncio._get_running_loop()
         outer_library = sniffio.thread_local.name
         outer_hooks = sys.get_asyncgen_hooks()
-        # Since Python 3.14, a thread has only one current task, however many loops it has.
+        # A thread has only one current task, however many loops it has.
         outer_task = None if outer_loop is None else asyncio.current_task(outer_loop)
         if outer_task is not None:
             asyncio._leave_task(outer_task.get_loop(), outer_task)

@@ -2,7 +2,6 @@
 
 import json
 import signal
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -300,7 +299,6 @@ def test_probes_pass_across_a_reload(tmp_path: Path, host: str) -> None:
         eventually(lambda: not (site.path / "ready").exists(), "the worker isn't ready")
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="django-health-check needs Python 3.14")
 def test_django_health_check_sees_workers_and_their_queues(tmp_path: Path) -> None:
     with running_site(tmp_path, TASKS) as site:
         use_django(site, "django-health-check")

@@ -179,7 +179,7 @@ async def test_deeply_nested_values_do_not_crash_the_node(
             assert isinstance(await client.ask("status"), Response)
         return type(reply)
 
-    # Python 3.11 limits a decoder by the recursion limit, and 3.14 by the size of the C stack.
+    # A decoder is limited by the size of the C stack.
     accepted = 1
     rejected = 400_000
     while rejected - accepted > 1:

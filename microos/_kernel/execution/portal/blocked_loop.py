@@ -14,7 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from traceback import walk_stack
 from types import CodeType, FrameType
 
@@ -110,9 +109,7 @@ class BlockedLoopDetector:
                 self._loop.blocked_seconds += POLL_INTERVAL
                 frame = sys._current_frames().get(loop_thread_id)
                 if frame is not None:
-                    # If the loop resumes meanwhile, Python 3.11 can return junk for `f_back`.
-                    with suppress(AttributeError):
-                        self._culprit = self._handler_in(frame) or self._culprit
+                    self._culprit = self._handler_in(frame) or self._culprit
 
     def _handler_in(self, frame: FrameType) -> tuple[str, str] | None:
         """Return the name and current line of the handler on this frame's stack, if any.

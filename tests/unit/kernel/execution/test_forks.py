@@ -1,7 +1,5 @@
 """A forked child unwinds its parent's context managers and exits without affecting the parent."""
 
-import sys
-
 import pytest
 
 from tests.support.scripts import run
@@ -48,23 +46,13 @@ async def main(front_end):
 
 THREADS = SCRIPT.replace("async ", "").replace("await ", "").replace("anext", "next")
 
-TASK_CAN_EXIT = pytest.mark.skipif(
-    sys.version_info >= (3, 14),
-    reason="even without microos, asyncio loses the SystemExit of a child that a task has forked",
-)
-
 
 @pytest.mark.guarantee("context-and-cancellation", "Forks")
 @pytest.mark.parametrize(
     "script",
     [
         pytest.param(THREADS + "main(microos.blocking)", id="threads"),
-        pytest.param(SCRIPT + "asyncio.run(main(microos.aio))", id="asyncio", marks=TASK_CAN_EXIT),
-        pytest.param(
-            SCRIPT + "import uvloop; uvloop.run(main(microos.aio))",
-            id="uvloop",
-            marks=TASK_CAN_EXIT,
-        ),
+        # Even without microos, asyncio loses the SystemExit of a child that a task has forked.
         pytest.param(SCRIPT + "trio.run(main, microos)", id="trio"),
     ],
 )
