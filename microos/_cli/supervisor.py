@@ -29,7 +29,7 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import Any, Literal
 
-from microos._base.python.internals import REMEDY, run_exit_hooks
+from microos._base.python.internals import REMEDY
 from microos._base.telemetry.log_record import LogRecord
 from microos._base.timing.backoff import Backoff
 from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
@@ -128,14 +128,9 @@ def _run_worker(
 
 
 def _prepare_to_exit() -> None:
-    """Wait for the application's threads and run its `atexit` handlers, within `EXIT_TIMEOUT`."""
+    """Limit the wait for the application's threads and `atexit` handlers to `EXIT_TIMEOUT`."""
     exit_soon()
     gc.freeze()  # Skip the garbage collection at exit, which is slower than stopping the node.
-
-    # Before Python 3.12.4, a fork server's children skip the `atexit` handlers, so we run them
-    # ourselves. Like the interpreter, we first wait for the other threads to end.
-    threading._shutdown()  # type: ignore[attr-defined]
-    run_exit_hooks()
 
 
 @dataclass(eq=False)

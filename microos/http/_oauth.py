@@ -39,6 +39,7 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
+from starlette.requests import cookie_parser
 
 from microos._admin.web.responses import RawResponse
 from microos._base.security.access import command_scope
@@ -419,13 +420,8 @@ def _is_from_our_page(attempt: _LoginAttempt) -> bool:
 
 def _login_cookie(request: OAuthRequest) -> str:
     """Return the value of our cookie, or an empty string if it is missing or malformed."""
-    # The other cookies aren't parsed, because unquoting them takes quadratic time before Python
-    # 3.11.10 and 3.12.6 (CVE-2024-7592).
-    for pair in request.headers.get("cookie", "").split(";"):
-        name, _, value = pair.strip().partition("=")
-        if name == COOKIE and BASE64URL_32_BYTES.fullmatch(value):
-            return value
-    return ""
+    value = cookie_parser(request.headers.get("cookie", "")).get(COOKIE, "")
+    return value if BASE64URL_32_BYTES.fullmatch(value) else ""
 
 
 def _page(title: str, content: str, status: int, cookie: str = "") -> RawResponse:

@@ -47,10 +47,6 @@ class AsyncioWaiter[T](Waiter[T]):
 
     _future: asyncio.Future[None] | None = None
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        # Looking up the running loop costs a system call before Python 3.12.
-        self._loop = loop
-
     def settle(self, result: T | MicroosError) -> None:
         self.result = result
         self.is_settled = True
@@ -62,7 +58,7 @@ class AsyncioWaiter[T](Waiter[T]):
         if self.is_settled:
             await asyncio.sleep(0)
         else:
-            future = self._future = self._loop.create_future()
+            future = self._future = asyncio.get_running_loop().create_future()
             try:
                 await future
             except asyncio.CancelledError, KeyboardInterrupt, SystemExit:
@@ -148,7 +144,7 @@ class AsyncioScheduler(ForeignScheduler):
     def __init__(self, loop: asyncio.AbstractEventLoop, portal: Portal, clock: Clock) -> None:
         super().__init__(portal, clock)
         self._loop = loop
-        self.waiter = partial(AsyncioWaiter, loop)
+        self.waiter = AsyncioWaiter
         # Callbacks serve all callers, so they must not inherit any one caller's context variables.
         self._context = Context()
         self.call_soon: Callable[..., Any] = partial(loop.call_soon, context=self._context)

@@ -246,10 +246,7 @@ class LocalAttempt:
             end = end._replace(discard=discard)  # The worker has yet to log it.
         elif error is not None:
             discard(error)
-        try:
-            return end
-        finally:
-            del error, end  # In Python 3.12, a traceback even leads to the frames above its own.
+        return end
 
     async def _call_handler(self, deadline: float) -> MicroosError | None:
         """Run the function and wait for it to exit. Return its handler's error, if there is one."""

@@ -1,9 +1,10 @@
 """Annotations may name types that aren't defined yet, or that exist only for type checkers.
 
-Python 3.14 allows this in every module, and earlier versions only after a `__future__` import.
+An application's annotations are deferred, or they are strings if it imports from `__future__`.
 """
 
 import sys
+from collections.abc import Callable
 from types import ModuleType
 
 import pytest
@@ -50,23 +51,29 @@ async def load_twice(cluster):
 """
 
 
-def load(source: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    future = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
-    module = ModuleType("deferred")
-    monkeypatch.setitem(sys.modules, module.__name__, module)
-    exec(future + HEADER + source, vars(module))
-    return module
+Load = Callable[[str], ModuleType]
+
+
+@pytest.fixture(params=["", "from __future__ import annotations"], ids=["deferred", "strings"])
+def load(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Load:
+    def run(source: str) -> ModuleType:
+        module = ModuleType("deferred")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        exec(request.param + HEADER + source, vars(module))
+        return module
+
+    return run
 
 
 @pytest.mark.parametrize("kind", DECLARATIONS)
-def test_unused_annotations_are_not_evaluated(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    load(DECLARATIONS[kind], monkeypatch)
+def test_unused_annotations_are_not_evaluated(kind: str, load: Load) -> None:
+    load(DECLARATIONS[kind])
 
 
-def test_a_cached_function_can_return_a_later_class(monkeypatch: pytest.MonkeyPatch) -> None:
-    load(DEFINED_LATER, monkeypatch).load_twice()
+def test_a_cached_function_can_return_a_later_class(load: Load) -> None:
+    load(DEFINED_LATER).load_twice()
 
 
-def test_a_handler_with_an_unknown_type_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_handler_with_an_unknown_type_is_rejected(load: Load) -> None:
     with pytest.raises(TypeError, match=r"shop\.buy: the type hints cannot be resolved"):
-        load("@shop.rpc\ndef buy(order: Unknown) -> None: ...", monkeypatch)
+        load("@shop.rpc\ndef buy(order: Unknown) -> None: ...")
