@@ -3,8 +3,7 @@
 Threads: one at a time, like the `CallDriver` that owns the peer.
 """
 
-from collections.abc import Callable
-from itertools import count
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -35,7 +34,7 @@ class PendingCall(msgspec.Struct):
 class CallPeer:
     """The connection to one process, with its in-flight calls, handlers and store requests."""
 
-    def __init__(self, node_id: NodeId, ids: count[int], reassembly: ReassemblyTotal) -> None:
+    def __init__(self, node_id: NodeId, ids: Iterator[int], reassembly: ReassemblyTotal) -> None:
         self.node_id = node_id
         self.boot: BootId | None = None
         """The peer's boot ID, or None until it is learned from a link or a frame."""

@@ -97,7 +97,7 @@ class Owner(BaseModel):
     full_name: str = Field(validation_alias="full-name", serialization_alias="fullName")
     pets: list[Annotated[Cat | Dog, Field(discriminator="kind")]] = []
     favorite: Cat = Cat(lives=3)
-    friend: Owner | None = None
+    friend: "Owner | None" = None
     password: pydantic.SecretStr = pydantic.SecretStr("hunter2")
     balance: Decimal = Field(Decimal(0), ge=0, decimal_places=2)
     roles: frozenset[str] = frozenset({"a", "b", "c", "d"})
@@ -129,7 +129,7 @@ class Page[T](BaseModel, extra="allow"):
 
 
 class Tree(msgspec.Struct):
-    children: list[Tree]
+    children: "list[Tree]"
     cat: Cat | None = None
 
 

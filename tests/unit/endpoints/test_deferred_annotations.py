@@ -3,11 +3,16 @@
 An application's annotations are deferred, or they are strings if it imports from `__future__`.
 """
 
+import inspect
 import sys
 from collections.abc import Callable
 from types import ModuleType
+from unittest.mock import create_autospec
 
 import pytest
+
+import microos
+from microos._base.python.exports import PUBLIC_MODULES
 
 HEADER = """
 import microos
@@ -51,6 +56,79 @@ async def load_twice(cluster):
 """
 
 
+APPLICATION = """
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import date
+from typing import Annotated, NamedTuple, TypedDict
+
+import msgspec
+import pydantic
+import pytest
+
+DAY = date(2030, 1, 2)
+
+@dataclass
+class Box[T]:
+    item: T
+    next: Box[T] | None = None
+
+class Struct(msgspec.Struct):
+    day: date
+
+class Model(pydantic.BaseModel):
+    day: date
+
+class Pair(NamedTuple):
+    day: date
+
+class Fields(TypedDict):
+    day: date
+
+class Closed(microos.errors.ApplicationError):
+    until: date
+
+    def __init__(self, until: date, shop: Unknown = None) -> None:
+        super().__init__("closed")
+        self.until = until
+
+VALUE = Box(DAY, Box(DAY)), Struct(DAY), Model(day=DAY), Pair(DAY), Fields(day=DAY)
+Value = tuple[Box[date], Struct, Model, Pair, Fields]
+
+@shop.rpc
+async def echo(value: Value) -> Value:
+    return value
+
+@shop.rpc
+async def repeat(value: Value) -> AsyncIterator[Value]:
+    yield value
+
+@shop.rpc(raises=[Closed])
+async def enter(people: Annotated[int, msgspec.Meta(gt=0)]) -> None:
+    raise Closed(DAY)
+
+async def today(clock: Unknown = None) -> Struct:
+    return Struct(DAY)
+
+@shop.task
+async def plan(value: Value) -> tuple[Value, Struct]:
+    return value, await microos.current_task().step("today", today)
+
+@microos.testing.cluster(1, shop)
+async def use(cluster):
+    node = cluster[0]
+    assert await node.call(echo, VALUE) == VALUE
+    async with node.call(repeat, VALUE) as values:
+        assert [each async for each in values] == [VALUE]
+    with pytest.raises(Closed) as raised:
+        await node.call(enter, 1)
+    assert raised.value.until == DAY
+    with pytest.raises(microos.errors.RejectedError):
+        await node.call("shop.enter", 0)
+    task = await node.task.enqueue(plan, VALUE)
+    assert await task.result() == (VALUE, Struct(DAY))
+"""
+
 Load = Callable[[str], ModuleType]
 
 
@@ -77,3 +155,24 @@ def test_a_cached_function_can_return_a_later_class(load: Load) -> None:
 def test_a_handler_with_an_unknown_type_is_rejected(load: Load) -> None:
     with pytest.raises(TypeError, match=r"shop\.buy: the type hints cannot be resolved"):
         load("@shop.rpc\ndef buy(order: Unknown) -> None: ...")
+
+
+def test_values_arrive_as_their_declared_types(load: Load) -> None:
+    load(APPLICATION).use()
+
+
+@pytest.mark.parametrize("name", PUBLIC_MODULES)
+def test_tools_can_read_the_annotations_of_the_public_api(name: str) -> None:
+    module = getattr(microos, name)
+    for exported in (getattr(module, each) for each in module.__all__):
+        members = vars(exported) if isinstance(exported, type) else {}
+        for each in (exported, *(members[key] for key in members if not key.startswith("_"))):
+            if isinstance(each, type) or inspect.isfunction(each):
+                inspect.get_annotations(each)  # A name under `TYPE_CHECKING` raises `NameError`.
+
+
+def test_a_mock_of_a_node_checks_its_arguments() -> None:
+    node = create_autospec(microos.Node, instance=True)
+
+    with pytest.raises(TypeError, match="unexpected keyword"):
+        node.wait_ready(patience=1.0)

@@ -122,7 +122,7 @@ class Open(BaseModel):
 
 class Page[T](BaseModel):
     items: list[T]
-    next: Page[T] | None = None
+    next: "Page[T] | None" = None
 
 
 class Patches(pydantic.RootModel[dict[int, Patch]]):

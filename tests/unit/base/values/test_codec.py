@@ -419,7 +419,7 @@ class HiddenKey(TypedDict):
 
 
 class Unfinished(BaseModel):
-    later: Missing  # type: ignore[name-defined]  # noqa: F821
+    later: "Missing"  # type: ignore[name-defined]  # noqa: F821
 
 
 class Mixed(msgspec.Struct):

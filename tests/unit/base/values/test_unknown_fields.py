@@ -361,7 +361,7 @@ def test_records_are_found_in_named_tuples_root_models_and_recursive_types() -> 
 
     @dataclass
     class Tree:
-        children: list[Tree] = field(default_factory=list)
+        children: "list[Tree]" = field(default_factory=list)
 
     line = {"sku": "a", "count": 1, "gift": "ann"}
     assert updated(Any, [line, 1], Pair, lambda it: it._replace(total=2)) == [line, 2]
