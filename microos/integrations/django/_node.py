@@ -23,7 +23,7 @@ from typing import Any
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management import BaseCommand, ManagementUtility
+from django.core.management import ManagementUtility
 
 from microos import blocking
 from microos._base.process.test_runs import current_test_run
@@ -255,8 +255,6 @@ def install_node() -> None:
     default_nodes[:] = [project_node]
     if project_node._is_server_command():
         _runserver.wait_for_reloaded_server()
-    if project_node._command:
-        _close_node_after_command()
     # Left alone, the node would drain after Python has shut down its thread pools, and the running
     # tasks couldn't use `sync_to_async` any more. Unlike `atexit`, this hook runs before that.
     threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]
@@ -269,20 +267,6 @@ def _close_at_exit() -> None:
         # A task that we have given up on may be in `sync_to_async`. Python would wait for that
         # thread next, and the site would be down meanwhile.
         limit_wait_for_threads(seconds=1)
-
-
-def _close_node_after_command() -> None:
-    """Don't leave the node to an exit hook, in which Python 3.12.0 to 3.12.2 start no threads."""
-    run_from_argv = BaseCommand.run_from_argv
-
-    def run_and_close(command: BaseCommand, argv: list[str]) -> None:
-        BaseCommand.run_from_argv = run_from_argv  # The command may run others in the same way.
-        try:
-            run_from_argv(command, argv)
-        finally:
-            close_node()
-
-    BaseCommand.run_from_argv = run_and_close
 
 
 def close_node() -> None:

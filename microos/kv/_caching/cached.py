@@ -92,9 +92,9 @@ class CachedFunction[**P, R, Done](Protocol):
     @overload
     def __get__(self, instance: None, owner: type, /) -> Self: ...
     @overload
-    def __get__[**Q, R](
-        self: CachedFunction[Concatenate[Any, Q], R, Any], instance: object, owner: type, /
-    ) -> Callable[Q, R]: ...
+    def __get__[**Q, S](
+        self: CachedFunction[Concatenate[Any, Q], S, Any], instance: object, owner: type, /
+    ) -> Callable[Q, S]: ...
 
 
 class CacheDecorator(Protocol):

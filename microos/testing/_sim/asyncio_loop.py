@@ -78,7 +78,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return NumberedFuture(loop=self)
 
-    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]
+    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
         task = NumberedTask(coro, loop=self, **options)
         tasks = self._tasks.setdefault(_owner_of(options.get("context")), OrderedSet())
         tasks.add(task)

@@ -82,7 +82,6 @@ def test_a_server_serves_before_its_first_request_and_finishes_its_tasks(
     server: str, site: Site
 ) -> None:
     site.variables["TICKS"] = "1"
-    site.variables["NO_LATE_THREADS"] = "1"
     process = site.start(server)
     wait_for(site, "ticked")
 

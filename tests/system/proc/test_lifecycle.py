@@ -99,12 +99,8 @@ app.add_middleware(TrustedHostMiddleware, allowed_hosts=["shop"])
 """
 
 FLASK = """
-import threading
 from flask import Flask
 from microos.integrations.flask import Microos
-
-# Python 3.12.0 to 3.12.2 start no threads while they exit.
-threading._register_atexit(setattr, threading.Thread, "start", None)
 
 app = Flask(__name__)
 Microos(app, stock)

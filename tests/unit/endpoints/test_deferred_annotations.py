@@ -85,7 +85,7 @@ class Pair(NamedTuple):
 class Fields(TypedDict):
     day: date
 
-class Closed(microos.errors.ApplicationError):
+class Closed(microos.errors.ConflictError):
     until: date
 
     def __init__(self, until: date, shop: Unknown = None) -> None:

@@ -3,7 +3,6 @@ import math
 import multiprocessing
 import os
 import sys
-import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -57,15 +56,6 @@ if "TICKS" in os.environ:
     def use_the_opening_node() -> Iterator[None]:
         assert node.name == microos.current_node().name
         yield
-
-
-if "NO_LATE_THREADS" in os.environ:
-
-    def refuse(thread: threading.Thread) -> None:
-        raise RuntimeError("can't create new thread at interpreter shutdown")
-
-    # This is what Python 3.12.0 to 3.12.2 do. The hook that is registered last runs first.
-    threading._register_atexit(setattr, threading.Thread, "start", refuse)
 
 
 @orders.task
