@@ -182,8 +182,7 @@ def call_after_worker_init(function: Callable[[], object]) -> bool:
 def call_when_worker_exits(function: Callable[[], object]) -> None:
     """If gunicorn is booting this worker, call a function after the `worker_exit` hook.
 
-    Stopping a node takes threads, which Python 3.12.0 to 3.12.2 refuse to start once the
-    interpreter is exiting. This hook runs before that.
+    Unlike an exit hook, this frees the port first, and the application's thread pools still work.
     """
     worker = _worker_on(own_stack())
     if worker is None:

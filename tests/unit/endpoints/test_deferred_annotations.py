@@ -124,8 +124,8 @@ async def use(cluster):
         await node.call(enter, 1)
     assert raised.value.until == DAY
     with pytest.raises(microos.errors.RejectedError):
-        await node.call("shop.enter", 0)
-    task = await node.task.enqueue(plan, VALUE)
+        await node.call(microos.remote("shop.enter", returns=None), people=0)
+    task = await node.tasks.enqueue(plan, VALUE)
     assert await task.result() == (VALUE, Struct(DAY))
 """
 
