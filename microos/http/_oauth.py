@@ -39,7 +39,6 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
-from starlette.requests import cookie_parser
 
 from microos._admin.web.responses import RawResponse
 from microos._base.security.access import command_scope
@@ -420,8 +419,13 @@ def _is_from_our_page(attempt: _LoginAttempt) -> bool:
 
 def _login_cookie(request: OAuthRequest) -> str:
     """Return the value of our cookie, or an empty string if it is missing or malformed."""
-    value = cookie_parser(request.headers.get("cookie", "")).get(COOKIE, "")
-    return value if BASE64URL_32_BYTES.fullmatch(value) else ""
+    # The other cookies aren't parsed, because `SimpleCookie` drops ours too if it rejects one of
+    # them, such as an application's cookie that holds JSON.
+    for pair in request.headers.get("cookie", "").split(";"):
+        name, _, value = pair.strip().partition("=")
+        if name == COOKIE and BASE64URL_32_BYTES.fullmatch(value):
+            return value
+    return ""
 
 
 def _page(title: str, content: str, status: int, cookie: str = "") -> RawResponse:

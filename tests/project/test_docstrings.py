@@ -17,7 +17,7 @@ from contextlib import AsyncExitStack, redirect_stdout
 from pathlib import Path
 from traceback import format_exception_only
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 import pytest
 
@@ -65,7 +65,7 @@ def omissions(function: Any, owner: type | None) -> Iterator[str]:
     for name in signature.parameters.keys() - {"self", "cls"}:
         if name[0] != "_" and not re.search(rf"^\s+\**{name}( \(.*\))?:", text, re.MULTILINE):
             yield f"`{name}` under Args"
-    returns_value = signature.return_annotation not in (None, "None", "NoReturn", signature.empty)
+    returns_value = signature.return_annotation not in (None, NoReturn, signature.empty)
     if returns_value and not re.search(r"\b([Rr]eturns?|[Yy]ields?)\b", text):
         yield "the return value"
     is_coroutine = inspect.iscoroutinefunction(inspect.unwrap(function))
