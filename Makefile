@@ -7,6 +7,7 @@
 #   make test-real                    the gate's few tests against real web servers, daemons, databases and a browser
 #   make test-all [PART=name]         all but the quick tests, or one of the parts in tests/README.md; fetches the servers
 #   make test test-all SEED=n SCALE=2    as in the nightly run: another seed, and more cases
+#   make test DJANGO=5.2              with that series of Django instead of the newest, in an environment of its own
 #   make coverage                     the tests that need only Python, with branch coverage reported in build/coverage/html
 #   make lint                         checks formatting, lint (Python, JavaScript, CSS), prose, types and layers
 #   make fix                          formats the code and applies the linters' fixes
@@ -34,7 +35,7 @@
 # The version in .python-version if it is installed, because it can run all tests and benchmarks.
 PYTHON ?= $(shell named=python$$(cat .python-version); $$named -c '' 2>/dev/null && echo $$named || echo python3)
 # tests/support/servers/fetch reads it too.
-export VENV := .venv
+export VENV := $(if $(DJANGO),build/django-$(DJANGO),.venv)
 BIN := $(VENV)/bin
 BASE := $(VENV)/base
 READY := $(VENV)/ready
@@ -46,9 +47,10 @@ JOBS ?= 3
 # Tests start hundreds of processes. Without cached bytecode, each would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
+PINS := $(if $(DJANGO),sed 's/^django==.*/django==$(DJANGO).*/',cat) constraints.txt
 # Each target installs only what it needs. A stamp file in the environment records each installed part.
 # uv takes a fraction of pip's time, partly because it leaves modules to be compiled when imported.
-INSTALL := $(BIN)/uv pip install --system-certs --python $(BIN)/python --constraint constraints.txt
+INSTALL := $(PINS) | $(BIN)/uv pip install --system-certs --python $(BIN)/python --constraint -
 # A proxy that hasn't cached a large wheel yet can be silent for longer than uv's default of 30 s.
 export UV_HTTP_TIMEOUT ?= 180
 
@@ -61,8 +63,8 @@ help:
 
 # An environment is created only once, so that it keeps its interpreter when PYTHON is omitted later.
 $(BIN)/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo "$(PYTHON) is not Python 3.11 or later; name one, as in 'make PYTHON=python3.14'" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { \
+		echo "$(PYTHON) is not Python 3.14 or later; name one, as in 'make PYTHON=python3.14'" >&2; exit 1; }
 	@echo "Creating $(VENV) and installing the dependencies. Later runs skip this."
 	@$(PROGRESS) $(PYTHON) -m venv $(VENV)
 
@@ -169,7 +171,7 @@ dist: $(VENV)/group-dist
 
 # One resolution covers all supported versions of Python. The header would record index URLs.
 upgrade-pins: $(BASE)
-	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --system-certs \
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.14 --system-certs \
 		--no-header --no-annotate --output-file constraints.txt pyproject.toml --all-extras \
 		$(addprefix --group ,demo test test-all coverage format types install dist site bench)
 

@@ -1,6 +1,8 @@
 # A microos node. Build it from the root of the repository:
 #
 #     docker build --file deploy/Dockerfile --tag microos .
+#
+# The `cassandra` extra has no wheel for Python 3.15 yet.
 FROM python:3.14-slim
 
 # Add the extras of any external engines, as in `auth,cli,http,redis`.

@@ -48,10 +48,13 @@ pytest.register_assert_rewrite(
     "tests.unit.kv.conformance",
 )
 
-# `make test` doesn't install Playwright, without which the browser tests cannot be imported.
-collect_ignore = (
-    [] if find_spec("playwright") else ["system/console", "system/incidents/test_incidents.py"]
-)
+# `make test` doesn't install Playwright, nor Cassandra's driver on Python 3.15. These modules can't
+# be imported without them, and have no quick tests.
+collect_ignore = []
+if not find_spec("playwright"):
+    collect_ignore += ["system/console", "system/incidents/test_incidents.py"]
+if not find_spec("cassandra"):
+    collect_ignore += ["system/test_database_servers.py", "system/test_outages.py"]
 
 # Every run uses the same examples; `--hypothesis-profile=explore` generates new ones. There are no
 # deadlines, so that no test fails on a slow machine.

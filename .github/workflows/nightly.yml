@@ -17,12 +17,14 @@ env:
   PYTHON: python # Otherwise, `make` prefers the version in .python-version.
 
 jobs:
-  # The gate runs these tests too, but always with the same seed.
+  # The gate runs these tests too, but only on 3.15, and always with the same seed.
   quick:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
+    env:
+      DJANGO: ${{ matrix.python == '3.14' && '5.2' || '' }}
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
@@ -40,8 +42,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
         part: [kernel, features, hosting, operations, pairs, real-pairs, planted-bugs]
+    env:
+      DJANGO: ${{ matrix.python == '3.14' && '5.2' || '' }}
     runs-on: ubuntu-latest
     container:
       image: python:${{ matrix.python }}-bookworm
@@ -67,7 +71,7 @@ jobs:
       - name: Install the system packages
         run: |
           apt-get update
-          apt-get install --yes --no-install-recommends iproute2 maven
+          apt-get install --yes --no-install-recommends iproute2 libev-dev maven
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: make test-all PART=${{ matrix.part }} SEED="$SEED" SCALE="$SCALE"
         timeout-minutes: 80
@@ -100,7 +104,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
     runs-on: macos-latest
     timeout-minutes: 90
     steps:
@@ -114,12 +118,13 @@ jobs:
       # With the slow tests and those that start processes, which differ most between systems.
       - run: make test REST='$(HEAVY)' SEED="$SEED" SCALE=1
 
+  # With the lowest and the newest version of each dependency.
   dist:
     strategy:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
-        python: ["3.11", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:
@@ -130,7 +135,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make dist ONLY=${{ matrix.python }}
-      - if: matrix.os == 'ubuntu-latest' && matrix.python == '3.11'
+      - if: matrix.os == 'ubuntu-latest' && matrix.python == '3.14'
         uses: actions/upload-artifact@v5
         with:
           name: dist

@@ -6,7 +6,6 @@ for two sizes of the same input. Neither a slow machine nor a busy one changes t
 
 import ast
 import gc
-import importlib
 import logging
 import re
 import time
@@ -31,6 +30,7 @@ from microos._base.telemetry.log_record import REDACTION_MARGIN, safe_excerpt
 from microos.http import create_app
 from microos.log._formats import EcsFormatter
 from microos.trace import AsgiTracingMiddleware, WsgiTracingMiddleware
+from tests.support.modules import namespace_of
 
 PACKAGE = Path(microos.__file__).parent
 TRACEPARENT = f"00-{'a' * 32}-{'b' * 16}-01"
@@ -75,7 +75,7 @@ def regular_expressions() -> Iterator[tuple[str, str, Callable[[str], object]]]:
         if "\nimport re\n" not in source:
             continue
         name = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
-        namespace = vars(importlib.import_module(name))
+        namespace = namespace_of(name)
         for node in ast.walk(ast.parse(source)):
             match node:
                 case ast.Call(ast.Attribute(ast.Name("re"), method), [argument, *_]):

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Iterator
 from functools import cache
-from importlib import import_module
 from inspect import getclosurevars
 from pkgutil import walk_packages
 from typing import Any
 
 import microos
 from microos._base.encoding.codec import BatchDecoder, Decoder
+from tests.support.modules import namespace_of
 
 
 @cache
@@ -18,8 +18,7 @@ def decoders() -> list[tuple[Callable[[bytes], Any], Any]]:
     for info in walk_packages(microos.__path__, "microos."):
         # Django's models can only be imported in a project, and ours has no decoder.
         if not info.name.endswith(("__main__", "django._outbox_model")):
-            module = import_module(info.name)
-            for name, value in vars(module).items():
+            for name, value in namespace_of(info.name).items():
                 if not type(value).__module__.startswith("django."):  # Its proxies need settings.
                     found += [(value, kind) for kind in _expected(name, value)]
     return found

@@ -36,7 +36,7 @@ FILES = {
     "sdist": ROOT / f"dist/microos-{microos.__version__}.tar.gz",
 }
 RESOLUTIONS = {"lowest": "lowest-direct", "newest": "highest"}
-PYTHONS = ("3.11", "3.14", "3.15")
+PYTHONS = ("3.14", "3.15")
 
 WITHOUT_WHEELS = {"3.15": {"cassandra"}}
 """The extras that can't be installed on a Python version without a compiler."""
@@ -121,7 +121,7 @@ def main(words: list[str]) -> int:
         if all(word in "-".join(combination) for word in words)
     ]
     if not combinations:
-        sys.exit(f"no combination matches {words}; they have names such as wheel-lowest-3.11")
+        sys.exit(f"no combination matches {words}; they have names such as wheel-lowest-3.14")
     shutil.rmtree(ROOT / "dist", ignore_errors=True)
     # This builds the wheel from the sdist, with the pinned version of hatchling.
     build = (

@@ -10,6 +10,9 @@ from typing import Any
 from unittest.mock import MagicMock, patch
 
 import pytest
+
+pytest.importorskip("cassandra", reason="cassandra-driver has no wheel for this Python")
+
 from cassandra import OperationTimedOut
 from cassandra.cluster import NoHostAvailable
 
@@ -253,3 +256,72 @@ def test_a_certificate_must_have_the_servers_address_or_a_name_from_the_url(
         assert backend.classify_error(raised.value) is UnauthorizedError
     else:
         assert backend.time() == 1.0
+
+
+def test_searches_that_read_too_many_rows_are_rejected(
+    cassandra: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_cassandra, "SCAN_ROWS_MAX", 11)
+    backend = CassandraBackend(cassandra, 1)
+    database = Database("shop", backend, time.time)
+    schema = TableDefinition("many", {"customer": "text", "total": "integer"})
+    for total in range(12):
+        customer = "ann" if total < 5 else "bob"
+        data = f'{{"customer":"{customer}","total":{total}}}'
+        database.write(schema, f"{total}", data, "create", None, None)
+
+    for search in (
+        SearchRequest(order_by="total"),
+        SearchRequest({"customer__prefix": "x"}),
+    ):
+        with pytest.raises(RejectedError, match="add an equality condition"):
+            database.search(schema, search)
+    found = database.search(schema, SearchRequest({"customer": "ann"}, "total", reverse=True))
+    assert [row.id for row in found.rows] == ["4", "3", "2", "1", "0"]
+    assert len(database.search(schema, SearchRequest({"customer__in": ["ann", "bob"]})).rows) == 10
+    assert database.count(schema, {"total__gte": 1}) == 11
+
+    # Nulls have an index, also in the rows that are older than their column.
+    database.write(schema, "none", '{"customer":"cy","total":null}', "create", None, None)
+    assert [row.id for row in database.search(schema, SearchRequest({"total": None})).rows] == [
+        "none"
+    ]
+    grown = TableDefinition("many", {"note": "text"})
+    assert database.count(grown, {"note": None}) == 13
+    backend.close()
+
+
+def test_a_session_that_opens_after_shutdown_is_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = MagicMock()
+    session = cluster.connect.return_value
+    session.cluster, session.execute.return_value = cluster, [(0,)]
+    monkeypatch.setattr(_cassandra, "Cluster", MagicMock(return_value=cluster))
+    backend = CassandraBackend("cassandra://127.0.0.1/shop", 1)
+    backend.close()
+
+    backend.time()
+
+    assert (cluster.connect.call_count, cluster.shutdown.call_count) == (1, 1)
+
+
+def test_a_bounded_number_of_rows_is_sorted(monkeypatch: pytest.MonkeyPatch) -> None:
+    totals = {"a": 2, "b": None, "c": 1, "d": 2}
+    rows = [(token, id, 1, 1, NEVER, "{}", totals[id]) for token, id in enumerate("dbca")]
+    backend = CassandraBackend("cassandra://db/shop", 1)
+    monkeypatch.setattr(backend, "_fetch", lambda *_: rows)
+
+    def search(**options: Any) -> str:
+        found = backend.search("orders", RowQuery(now=0, limit=10, **options))
+        return "".join(row.id for row in found)
+
+    assert search() == "dbca"
+    assert search(order="total") == "cad"
+    assert search(order="total", after=(2, "a")) == "d"
+    assert search(order="total", reverse=True, after=(2, "d")) == "ac"
+    assert search(order="total", defaults={"total": 2}) == "cabd"
+    assert search(reverse=True, after=(None, "c")) == "ba"
+    monkeypatch.setattr(_cassandra, "SCAN_ROWS_MAX", 3)
+    with pytest.raises(RejectedError, match="more than 3 records"):
+        search(order="total")

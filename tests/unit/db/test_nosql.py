@@ -1,11 +1,9 @@
-"""Cassandra and the search engines: passwords, outages, and searches that Cassandra rejects."""
+"""Cassandra and the search engines: passwords, outages and URLs."""
 
 import sys
-import time
 from base64 import b64encode
 from collections.abc import Iterator
 from dataclasses import dataclass
-from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -13,12 +11,8 @@ from opensearchpy import OpenSearch
 
 from microos import blocking
 from microos._base.security.keyring import format_key
-from microos.db._backends import cassandra as cassandra_module
 from microos.db._backends.backend import DatabaseBackend, open_backend
-from microos.db._backends.cassandra import CassandraBackend
-from microos.db._records.messages import SearchRequest, TableDefinition
 from microos.db._serving import service
-from microos.db._serving.database import Database
 from microos.errors import ConflictError, RejectedError, UnavailableError
 from microos.settings import Settings
 from tests.support.app import SETTINGS
@@ -69,7 +63,7 @@ def test_nodes_keep_using_a_server_through_a_password_change_a_crash_and_an_outa
     def administer(*statements: str) -> None:
         """Execute statements in Cassandra. The search engines accept any password."""
         if kind == "cassandra":
-            administrator = CassandraBackend(server, 1)
+            administrator = open_backend(server, 1)
             for statement in statements:
                 administrator._execute(statement)
             administrator.close()
@@ -156,59 +150,11 @@ def test_the_elasticsearch_scheme_rejects_opensearch(opensearch: str) -> None:
         node.db.serve("shop", opensearch.replace("opensearch", "elasticsearch"))
 
 
-def test_cassandra_rejects_searches_that_read_too_many_rows(
-    cassandra: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cassandra_module, "SCAN_ROWS_MAX", 11)
-    backend = open_backend(cassandra, 1)
-    database = Database("shop", backend, time.time)
-    schema = TableDefinition("many", {"customer": "text", "total": "integer"})
-    for total in range(12):
-        customer = "ann" if total < 5 else "bob"
-        data = f'{{"customer":"{customer}","total":{total}}}'
-        database.write(schema, f"{total}", data, "create", None, None)
-
-    for search in (
-        SearchRequest(order_by="total"),
-        SearchRequest({"customer__prefix": "x"}),
-    ):
-        with pytest.raises(RejectedError, match="add an equality condition"):
-            database.search(schema, search)
-    found = database.search(schema, SearchRequest({"customer": "ann"}, "total", reverse=True))
-    assert [row.id for row in found.rows] == ["4", "3", "2", "1", "0"]
-    assert len(database.search(schema, SearchRequest({"customer__in": ["ann", "bob"]})).rows) == 10
-    assert database.count(schema, {"total__gte": 1}) == 11
-
-    # Nulls have an index, also in the rows that are older than their column.
-    database.write(schema, "none", '{"customer":"cy","total":null}', "create", None, None)
-    assert [row.id for row in database.search(schema, SearchRequest({"total": None})).rows] == [
-        "none"
-    ]
-    grown = TableDefinition("many", {"note": "text"})
-    assert database.count(grown, {"note": None}) == 13
-    backend.close()
-
-
 def test_a_url_can_require_tls(cassandra: str) -> None:
     backend = open_backend(cassandra.replace("cassandra:", "cassandra+tls:", 1), 1)
     with pytest.raises(Exception, match="SSL") as rejected:  # The server has no certificate.
         backend.identify("")
     assert backend.classify_error(rejected.value) is UnavailableError
-
-
-def test_a_cassandra_session_that_opens_after_shutdown_is_closed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cluster = Mock()
-    session = cluster.connect.return_value
-    session.cluster, session.execute.return_value = cluster, [(0,)]
-    monkeypatch.setattr(cassandra_module, "Cluster", Mock(return_value=cluster))
-    backend = CassandraBackend("cassandra://127.0.0.1/shop", 1)
-    backend.close()
-
-    backend.time()
-
-    assert (cluster.connect.call_count, cluster.shutdown.call_count) == (1, 1)
 
 
 @pytest.mark.parametrize("kind", ["cassandra", "opensearch", "elasticsearch"])
@@ -219,14 +165,21 @@ def test_a_missing_driver_is_reported(kind: str, monkeypatch: pytest.MonkeyPatch
         open_backend(f"{kind}://db/shop", 1)
 
 
-def test_invalid_urls_are_rejected_without_revealing_their_passwords() -> None:
-    for url, problem in (
+@pytest.mark.parametrize(
+    ("url", "problem"),
+    [
         ("cassandra://shop:secret@db", "must specify the keyspace"),
         ("cassandra://shop:se/cret@db/shop", "for TLS; percent-encode"),
         ("opensearch+tls://shop:secret@db", r"or opensearch\+https://… for TLS"),
         ("opensearch://shop:secret@db:port", "for TLS; percent-encode"),
         ("opensearch://shop:secret@db/Shop", "lowercase letters"),
-    ):
-        with pytest.raises(ValueError, match=problem) as rejected:
-            open_backend(url, 1)
-        assert "cret" not in str(rejected.value)
+    ],
+)
+def test_invalid_urls_are_rejected_without_revealing_their_passwords(
+    url: str, problem: str
+) -> None:
+    if url.startswith("cassandra"):
+        pytest.importorskip("cassandra")
+    with pytest.raises(ValueError, match=problem) as rejected:
+        open_backend(url, 1)
+    assert "cret" not in str(rejected.value)

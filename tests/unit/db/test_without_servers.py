@@ -9,13 +9,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from microos.db._backends import cassandra as _cassandra
 from microos.db._backends import sql_connections as _sql_connections
-from microos.db._backends.backend import NEVER, RowQuery
+from microos.db._backends.backend import RowQuery
 from microos.db._backends.opensearch import OpenSearchBackend
 from microos.db._backends.search_engine import SearchEngineBackend
 from microos.db._backends.sql_connections import READ_ONLY_FLAGS, SQLConnections
-from microos.errors import RejectedError, UnavailableError
+from microos.errors import UnavailableError
 
 
 @pytest.fixture
@@ -96,24 +95,3 @@ def test_opensearch_searches_the_primaries_because_replicas_may_lag() -> None:
 
     header, _ = backend._client.msearch.call_args.kwargs["body"]
     assert header["preference"] == "_primary"
-
-
-def test_cassandra_sorts_a_bounded_number_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    totals = {"a": 2, "b": None, "c": 1, "d": 2}
-    rows = [(token, id, 1, 1, NEVER, "{}", totals[id]) for token, id in enumerate("dbca")]
-    backend = _cassandra.CassandraBackend("cassandra://db/shop", 1)
-    monkeypatch.setattr(backend, "_fetch", lambda *_: rows)
-
-    def search(**options: Any) -> str:
-        found = backend.search("orders", RowQuery(now=0, limit=10, **options))
-        return "".join(row.id for row in found)
-
-    assert search() == "dbca"
-    assert search(order="total") == "cad"
-    assert search(order="total", after=(2, "a")) == "d"
-    assert search(order="total", reverse=True, after=(2, "d")) == "ac"
-    assert search(order="total", defaults={"total": 2}) == "cabd"
-    assert search(reverse=True, after=(None, "c")) == "ba"
-    monkeypatch.setattr(_cassandra, "SCAN_ROWS_MAX", 3)
-    with pytest.raises(RejectedError, match="more than 3 records"):
-        search(order="total")

@@ -12,6 +12,7 @@ from microos.errors import RemoteProtocolError
 from microos.rpc.messages import (
     FACT_BYTES,
     FACTS_BYTES,
+    FACTS_MAX,
     FOREVER_MS,
     MESSAGE_BYTES,
     METADATA_KEY_CHARS,
@@ -64,7 +65,10 @@ def test_another_msgpack_library_reads_and_writes_the_same_frames(frame: msgspec
             endpoint=st.text(max_size=limits.ENDPOINT_LENGTH),
             budget_ms=st.integers(0, FOREVER_MS),
             attempt=st.integers(0, 9),
-            metadata=st.none() | st.dictionaries(st.text(max_size=9), st.text(max_size=9)),
+            metadata=st.none()
+            | st.dictionaries(
+                st.text(max_size=9), st.text(max_size=9), max_size=limits.RPC_METADATA_PAIRS
+            ),
             size=st.integers(0, 2**63 - 1),
             body=st.binary(),
         ),
@@ -79,8 +83,9 @@ def test_another_msgpack_library_reads_and_writes_the_same_frames(frame: msgspec
             facts=st.dictionaries(
                 st.text(max_size=9),
                 st.text() | st.integers(-(2**63), 2**64 - 1) | st.floats(allow_nan=False),
+                max_size=FACTS_MAX,
             ),
-            blobs=st.dictionaries(st.text(max_size=9), st.binary()),
+            blobs=st.dictionaries(st.text(max_size=9), st.binary(), max_size=FACTS_MAX),
         ),
     )
 )
