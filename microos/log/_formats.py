@@ -185,7 +185,7 @@ class ConsoleFormatter(logging.Formatter):
         level = escape_line(record.levelname.lower())
         color = COLORS.get(level) if self._has_colors else None
         padded = f"{level:<7}" if color is None else f"\x1b[{color}m{level:<7}\x1b[0m"
-        text = f"{escape_line(record.name)}: {message_of(record)}"
+        text = f"{escape_line(str(record.name))}: {message_of(record)}"
         for traceback in tracebacks_of(record):
             text += escape_for_terminal(f"\n{traceback}")
         return f"{clock} {padded} {redact_urls(text)}"

@@ -38,7 +38,7 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
         Route("/stream", lambda request: StreamingResponse(endless())),
         Route("/firehose", lambda request: StreamingResponse(firehose())),
     ]
-    monkeypatch.setattr(server, "create_app", lambda node: Starlette(routes=routes))
+    monkeypatch.setattr(server, "build_app", lambda node, is_private: Starlette(routes=routes))
     running = server.HttpServer(Address("127.0.0.1", 0))
     running.start(None)
     yield running.address.host, running.address.port
@@ -138,7 +138,7 @@ def test_oversized_headers_are_rejected_without_a_log_record(
 
 
 def test_responses_are_not_held_back_by_nagles_algorithm(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "create_app", lambda node: Starlette())
+    monkeypatch.setattr(server, "build_app", lambda node, is_private: Starlette())
     running = server.HttpServer(Address("127.0.0.1", 0))
     running.start(None)
     try:

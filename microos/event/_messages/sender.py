@@ -135,7 +135,8 @@ class MessageSender:
         """Send a message, and return an awaitable that applies backpressure."""
         full: Sequence[_SendQueue]
         if len(receivers) == 1:  # This is the common case, and it needs no grouping by node.
-            target, others = self._choose(receivers[0])
+            (group,) = receivers
+            target, others = (group[0], NO_FALLBACKS) if len(group) == 1 else self._choose(group)
             envelope = MessageEnvelope(topic, target.name, value, span)
             queue = self._enqueue(target.node_id, envelope, (others,))
             full = (queue,) if queue.count >= IN_FLIGHT_MAX else ()

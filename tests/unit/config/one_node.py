@@ -4,6 +4,7 @@ from os import urandom
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import trio
 
@@ -18,6 +19,7 @@ from microos._kernel.execution.scheduler import TrioScheduler
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.backpressure import Backpressure
 from microos._kernel.writes.queue import WriteQueue
+from microos._node.declared_secrets import SecretMasks
 from microos.config._config import Config
 from microos.config._edits import ConfigEdits
 from microos.config._resolver import ConfigResolver
@@ -65,7 +67,10 @@ class OneNode:
         resolver = ConfigResolver(kernel, "a", ())
         values = DeclaredValues(kernel, resolver, run_inline)
         self.config = Config(kernel, resolver, values)
-        self._features = SimpleNamespace(config_edits=ConfigEdits(resolver, values))
+        self._features = SimpleNamespace(
+            config_edits=ConfigEdits(resolver, values),
+            declared_secrets=SimpleNamespace(collect=AsyncMock(return_value=SecretMasks())),
+        )
 
     def register(self, state_machine: ConfigStateMachine, on_event: Any) -> None:
         self._state_machine = state_machine

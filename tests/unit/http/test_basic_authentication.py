@@ -33,10 +33,10 @@ def test_a_secret_is_accepted_whether_or_not_it_is_form_encoded():
 
         # `requests` sends Latin-1, which makes a difference for a secret with an accent.
         latin = {"Authorization": "Basic " + b64encode("web@shop:é".encode("latin-1")).decode()}
-        refusal = client.post(
+        denial = client.post(
             "/oauth/token", data={"grant_type": "client_credentials"}, headers=latin
         )
-        assert "UTF-8" in refusal.json()["error_description"]
+        assert "UTF-8" in denial.json()["error_description"]
 
         # A form has only one reading.
         form = {"grant_type": "client_credentials", "client_id": "web@shop"}

@@ -96,7 +96,7 @@ def use(node):
 
 @pytest.fixture
 def run_with_alembic(tmp_path, monkeypatch):
-    """Run Python beside the `env.py` that Alembic generates, and return all that it prints."""
+    """Run Python beside the script that Alembic generates, and return all that it prints."""
     command.init(Config(tmp_path / "alembic.ini"), str(tmp_path / "migrations"))
     monkeypatch.setenv("MICROOS_KV__REQUIRE_DATA_DIR", "false")
     ini = tmp_path / "alembic.ini"
