@@ -42,7 +42,7 @@ from microos.settings import Settings
 
 # Nothing inside the package imports `microos` itself, so these imports can't form a cycle.
 if TYPE_CHECKING:
-    from microos._base.telemetry.span_recorder import span
+    from microos._base.telemetry.open_span import span
     from microos._endpoints.remote import remote
     from microos._hosting.open import open
     from microos._node.node import Node, current_node

@@ -18,7 +18,7 @@ from microos._base.security.access import Identity
 from microos._base.security.audit import AuditRecord
 from microos._base.security.policy import Decision, EnforcementMode, Rule
 from microos._base.telemetry.metric_registry import MetricFamily
-from microos._base.telemetry.span_recorder import OpenSpan
+from microos._base.telemetry.open_span import OpenSpan
 from microos._base.types import FencingToken, Version
 from microos._base.values.times import Duration, Instant
 from microos._kernel.observability.statistics import NodeStatistics

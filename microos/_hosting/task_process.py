@@ -34,7 +34,7 @@ from microos._base.process.forks import close_in_children
 from microos._base.process.test_runs import join_test_run
 from microos._base.python.internals import run_exit_hooks
 from microos._base.security.access import Authorizer
-from microos._base.telemetry import sentry, span_recorder
+from microos._base.telemetry import recorded_span, sentry, span_recorder
 from microos._base.telemetry.durations import outcome_labels
 from microos._base.telemetry.identity import identify
 from microos._base.telemetry.log_record import describe_error, safe_excerpt
@@ -483,7 +483,7 @@ class _TaskProcess:
         """Return whether the node must open before the first task, rather than on first use."""
         if loaded.middleware or any(each.lifespans for each in self._setup.application.services):
             return True  # The node runs middleware and lifespan hooks.
-        if has_application_metrics() or span_recorder.external_tracer is not None:
+        if has_application_metrics() or recorded_span.external_tracer is not None:
             return True
         if self._nodes.early_boots:
             return True  # An import has opened a client, whose locks the parent must know of.

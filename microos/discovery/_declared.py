@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog
 from microos.discovery._registration import Registration, declared_id

@@ -19,7 +19,7 @@ from microos._base.encoding.codec import Decoder, encode
 from microos._base.encoding.hashing import xxh3
 from microos._base.security.access import EXTERNAL_PREFIX
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._base.timing.backoff import Backoff
 from microos._base.timing.clock import next_second
 from microos._base.types import NodeId, region_of

@@ -21,7 +21,7 @@ import trio
 from microos import aio
 from microos._base.python.exports import dir_of_exports
 from microos._base.python.extras import missing_extra
-from microos._base.telemetry.span_recorder import internal_work
+from microos._base.telemetry.open_span import internal_work
 from microos._hosting.open import open as open_under_trio
 from microos._hosting.servers import stopping
 from microos._hosting.servers.app_name import declare_web_application

@@ -27,7 +27,7 @@ from microos._base.telemetry.log_record import (
     is_too_large_to_show,
     safe_str,
 )
-from microos._base.telemetry.span_recorder import current_span
+from microos._base.telemetry.recorded_span import current_span
 from microos.log._logger import StructuredMessage, format_message, level_number
 
 NODE_LOGGER = "microos"

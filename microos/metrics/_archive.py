@@ -19,7 +19,7 @@ import trio
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode_in_order
 from microos._base.telemetry.metric import OVERFLOW
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel
 from microos.errors import LimitError, MicroosError, UnavailableError

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from microos._base.encoding.codec import encode_in_order
 from microos._base.telemetry.metric_registry import registry
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._base.timing.clock import SystemClock
 from microos._kernel.calls.broadcast import (
     ClusterQuery,

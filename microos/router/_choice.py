@@ -28,7 +28,7 @@ from microos._base.telemetry.durations import (
     REJECTED,
     outcome_of_status,
 )
-from microos._base.telemetry.span_recorder import RecordedSpan
+from microos._base.telemetry.recorded_span import RecordedSpan
 from microos._base.telemetry.trace_context import RemoteParent
 from microos.discovery._instance import Instance
 from microos.errors import (

@@ -15,7 +15,7 @@ from collections.abc import Container
 
 from microos._base.concurrency import shared_state
 from microos._base.ordered_set import OrderedSet
-from microos._base.telemetry.span_recorder import current_span
+from microos._base.telemetry.recorded_span import current_span
 from microos._kernel.execution.handle import Handle
 from microos.errors import MicroosError, RemoteError, UnavailableError
 from microos.router._choice import SelectedInstance

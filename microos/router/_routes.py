@@ -25,7 +25,7 @@ from microos._base.failures.excerpts import quoted
 from microos._base.limits import KEY_SIZE
 from microos._base.python.arguments import require_str
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import OpenSpan
+from microos._base.telemetry.open_span import OpenSpan
 from microos._base.telemetry.trace_context import with_split_entry
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.execution.handle import Handle, any_thread

@@ -14,7 +14,7 @@ from microos._base import limits
 from microos._base.concurrency import shared_state
 from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.durations import CallDurations
-from microos._base.telemetry.span_recorder import RecordedSpan
+from microos._base.telemetry.recorded_span import RecordedSpan
 from microos._base.telemetry.trace_context import RemoteParent
 from microos._base.types import NodeId, is_in_region
 from microos._kernel.calls.data_path import DataPath

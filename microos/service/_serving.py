@@ -64,7 +64,7 @@ from microos._base.security.access import (
 )
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event
-from microos._base.telemetry.span_recorder import current_span
+from microos._base.telemetry.recorded_span import current_span
 from microos._base.timing.clock import Clock
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import BY_SERVICE, RateLimiter

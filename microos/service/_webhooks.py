@@ -19,7 +19,7 @@ import trio
 
 from microos._base import limits
 from microos._base.security.access import Actor, on_behalf_of
-from microos._base.telemetry import span_recorder
+from microos._base.telemetry import trace_headers
 from microos._base.telemetry.log_record import log_event
 from microos._base.values.codec import UNTYPED
 from microos._kernel.execution.batches import BatchRunnerFactory, NodeBatchRunner
@@ -181,7 +181,7 @@ class WebhookPusher:
                     registration.url.rstrip("/") + subscription.path,
                     allowed=None if registration.is_admin else networks,
                     timeout=subscription.timeout,
-                    headers={**span_recorder.headers(), **signature, "content-type": EVENT},
+                    headers={**trace_headers.headers(), **signature, "content-type": EVENT},
                     body=body,
                     keep_alive=True,
                     party=registration.party,

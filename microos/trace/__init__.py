@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
+    from microos._base.telemetry.open_span import OpenSpan, span
     from microos._base.telemetry.span import Span, SpanEvent, TraceSummary
-    from microos._base.telemetry.span_recorder import OpenSpan, headers, span
+    from microos._base.telemetry.trace_headers import headers
     from microos.trace._otel import bridge_opentelemetry
     from microos.trace._traces import Trace, Traces, TraceSearchResult
     from microos.trace._tree import SpanRow, span_tree

@@ -26,11 +26,17 @@ from microos._base import limits
 from microos._base.addresses.urls import redact_request_url
 from microos._base.failures.exceptions import redact_pydantic_input
 from microos._base.python.extras import missing_extra
-from microos._base.telemetry import span_recorder as recorder
+from microos._base.telemetry import span_recorder
 from microos._base.telemetry.durations import SERVER_ERROR
 from microos._base.telemetry.log_record import safe_excerpt, safe_str
+from microos._base.telemetry.recorded_span import (
+    NO_PARENT,
+    RecordedSpan,
+    current_span,
+    set_external_tracer,
+    to_field_value,
+)
 from microos._base.telemetry.span import Span, SpanEvent, exception_attributes
-from microos._base.telemetry.span_recorder import RecordedSpan
 from microos._base.telemetry.trace_context import (
     EMPTY,
     RANDOM,
@@ -38,6 +44,7 @@ from microos._base.telemetry.trace_context import (
     RemoteParent,
     propagated_headers,
 )
+from microos._base.telemetry.trace_headers import replaced_traceparent
 from microos.errors import RejectedError, UnavailableError
 
 try:
@@ -97,7 +104,7 @@ def bridge_opentelemetry(provider: TracerProvider | None = None) -> None:
         )
     chosen.add_span_processor(_OtelSpanProcessor())
     _bridged.add(chosen)
-    recorder.set_external_tracer(_OtelTracer())
+    set_external_tracer(_OtelTracer())
 
 
 class _OtelTracer:
@@ -132,7 +139,7 @@ class _OtelSpanProcessor(SpanProcessor):
 
     def on_end(self, span: ReadableSpan) -> None:
         """Record a finished span."""
-        if not recorder.recorders:
+        if not span_recorder.recorders:
             return  # No node is open in this process.
         span_context = span.get_span_context()
         if span_context is None or not span.start_time or not span.end_time:
@@ -141,11 +148,11 @@ class _OtelSpanProcessor(SpanProcessor):
         # Start a copy in the same trace and under the same parent.
         parent = RemoteParent(
             trace=span_context.trace_id.to_bytes(16, "big"),
-            span=span.parent.span_id if span.parent else recorder.NO_PARENT,
+            span=span.parent.span_id if span.parent else NO_PARENT,
             is_sampled=bool(span_context.trace_flags & SAMPLED),
         )
         fields = _redacted_fields(span)
-        node_recorder = recorder.recorders[0]  # The span doesn't say which node it belongs to.
+        node_recorder = span_recorder.recorders[0]  # The span doesn't say which node it belongs to.
         ours = node_recorder.received(span.kind.name.lower(), _redacted_name(span), parent, fields)
         ours.id = span_context.span_id  # Its children refer to it by this ID.
 
@@ -219,7 +226,7 @@ class _LibraryTracer(trace.Tracer):
     def start_span(self, name: str, context: Any = None, *arguments: Any, **options: Any) -> Any:
         self._tracing.watch(trace.get_tracer_provider())
         theirs = self._theirs.start_span(name, context, *arguments, **options)
-        current = recorder.current_span()
+        current = current_span()
         if current is None or theirs.is_recording():
             return theirs
         is_request = any(name in URL_ATTRIBUTES for name in options.get("attributes") or ())
@@ -256,7 +263,7 @@ class _LibrarySpanProcessor(SpanProcessor):
 
     def on_end(self, span: ReadableSpan) -> None:
         """Record a finished span. This runs in the context of the code that made the call."""
-        outer = recorder.current_span()
+        outer = current_span()
         scope = span.instrumentation_scope
         if outer is None:
             return
@@ -265,7 +272,7 @@ class _LibrarySpanProcessor(SpanProcessor):
         if scope is None or scope.name not in self._scopes:
             return  # It doesn't come from one of our instrumentors.
         assert span.context and span.start_time and span.end_time
-        if f"-{span.context.span_id:016x}-" in recorder.replaced_traceparent.get():
+        if f"-{span.context.span_id:016x}-" in replaced_traceparent.get():
             return  # It encloses one of our adapters, which has recorded the request as a call.
         fields = {
             name: value
@@ -273,7 +280,7 @@ class _LibrarySpanProcessor(SpanProcessor):
             if value != "" and not name.startswith(PARAMETER_ATTRIBUTES)
         }
         name = _redacted_name(span)[: limits.SPAN_NAME_LENGTH]
-        ours = outer.trace.recorder.span("client", name, fields)
+        ours = span_recorder.recorder_of(outer).span("client", name, fields)
         ours.id = span.context.span_id  # The server's span names this one as its parent.
         ours.started -= (span.end_time - span.start_time) / 1e9
         if span.status.status_code is StatusCode.ERROR:
@@ -300,9 +307,9 @@ def _redacted_fields(span: ReadableSpan) -> dict[str, Any]:
     fields = {}
     for name, value in attributes.items():
         if name in URL_ATTRIBUTES:
-            fields[name] = recorder.to_field_value(redact_request_url(str(value), route))
+            fields[name] = to_field_value(redact_request_url(str(value), route))
         elif name != "url.query":
-            fields[name] = recorder.to_field_value(value)
+            fields[name] = to_field_value(value)
     return fields
 
 

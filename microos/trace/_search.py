@@ -18,8 +18,11 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
+from microos._base.telemetry.recorded_span import RecordedSpan
 from microos._base.telemetry.span import (
     EVENT_ID,
+    NON_REQUEST_KINDS,
+    SERVER,
     Span,
     SpanEvent,
     SpanStatus,
@@ -27,12 +30,7 @@ from microos._base.telemetry.span import (
     TraceQuery,
     TraceSummary,
 )
-from microos._base.telemetry.span_recorder import (
-    NON_REQUEST_KINDS,
-    SERVER,
-    RecordedSpan,
-    SpanRecorder,
-)
+from microos._base.telemetry.span_recorder import SpanRecorder
 from microos.trace._tree import PATH_FIELDS, find_cause, span_tree
 
 PREFIX_MIN = 4

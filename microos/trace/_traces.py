@@ -21,8 +21,14 @@ from microos._base.encoding.codec import Decoder, encode
 from microos._base.failures.excerpts import quoted
 from microos._base.security.access import ADMIN
 from microos._base.telemetry.background_sender import BackgroundSender
-from microos._base.telemetry.span import Span, TraceDigest, TraceId, TraceQuery, TraceSummary
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import (
+    INTERNAL,
+    Span,
+    TraceDigest,
+    TraceId,
+    TraceQuery,
+    TraceSummary,
+)
 from microos._base.timing.clock import next_second
 from microos._base.types import NodeId
 from microos._kernel.calls.broadcast import (

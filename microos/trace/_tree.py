@@ -5,8 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from microos._base.telemetry.span import Span, SpanStatus
-from microos._base.telemetry.span_recorder import SERVER
+from microos._base.telemetry.span import SERVER, Span, SpanStatus
 
 PATH_FIELDS = ("path", "path_digest")
 """The fields that identify what an HTTP request was for."""

@@ -23,7 +23,9 @@ from microos._base.addresses.urls import HIDDEN_SEGMENT, redact_path
 from microos._base.security.web_request import WebRequest, current_request, serving_request
 from microos._base.telemetry.durations import SERVER_ERROR
 from microos._base.telemetry.log_record import safe_str
-from microos._base.telemetry.span_recorder import NO_PARENT, SERVER, _current, current_recorder
+from microos._base.telemetry.recorded_span import NO_PARENT, _current
+from microos._base.telemetry.span import SERVER
+from microos._base.telemetry.span_recorder import current_recorder
 from microos._base.telemetry.trace_context import (
     TRACE_HEADERS,
     RemoteParent,

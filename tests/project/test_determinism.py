@@ -118,6 +118,7 @@ EXEMPT = {
         "*",
         "application-side locks and timers; nodes use `_base/telemetry/durations.py`",
     ),
+    "_base/telemetry/recorded_span.py": ("set_external_tracer", "OpenTelemetry, in real processes"),
     "_base/telemetry/span_recorder.py": ("*", "spans in applications without a node"),
     "_base/telemetry/sentry.py": ("*", "the real Sentry SDK, if the application has imported it"),
     "trace/_instrumentation.py": ("*", "patches the real process's libraries, once"),

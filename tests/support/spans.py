@@ -4,7 +4,9 @@ import time
 from random import Random
 from typing import Any
 
-from microos._base.telemetry.span_recorder import OpenSpan, RecordedSpan, SpanRecorder
+from microos._base.telemetry.open_span import OpenSpan
+from microos._base.telemetry.recorded_span import RecordedSpan
+from microos._base.telemetry.span_recorder import SpanRecorder
 from microos.settings import TraceSettings
 
 

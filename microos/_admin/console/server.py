@@ -39,7 +39,7 @@ from microos._admin.web.responses import HEADERS, REQUEST_ERRORS, RawResponse, e
 from microos._admin.web.shares import Shares
 from microos._base.limits import KIB
 from microos._base.process.forks import close_in_children
-from microos._base.telemetry.span_recorder import internal_work
+from microos._base.telemetry.open_span import internal_work
 from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._node.internals import features_of
 from microos._node.node import Node

@@ -18,7 +18,7 @@ from microos._node.internals import features_of
 from microos.errors import RejectedError, UncertainError
 
 if TYPE_CHECKING:
-    from microos._base.telemetry.span_recorder import RecordedSpan
+    from microos._base.telemetry.recorded_span import RecordedSpan
     from microos._endpoints.stream import Stream
     from microos._node.node import Node
 
@@ -72,7 +72,8 @@ async def call(
 
 def request_span(name: str, caller: AdminCaller, **fields: str) -> RecordedSpan:
     """Return a span that continues the client's trace, if its headers name one."""
-    from microos._base.telemetry.span_recorder import current_span, server_span
+    from microos._base.telemetry.open_span import server_span
+    from microos._base.telemetry.recorded_span import current_span
 
     # A web application that mounts the API has continued it already. Without an explicit parent,
     # our span becomes a child of the application's.
@@ -85,8 +86,10 @@ def request_span(name: str, caller: AdminCaller, **fields: str) -> RecordedSpan:
 
 def _responder_of(span: RecordedSpan) -> str:
     """Return the node that responded to a request's call, or an empty string if it is unknown."""
+    from microos._base.telemetry.span_recorder import recorder_of
+
     # The router doesn't return which node responded, but it records that in the call's span.
-    call_span = span.trace.recorder.last_child_of(span)
+    call_span = recorder_of(span).last_child_of(span)
     if call_span is None:
         return ""
     successful_nodes = (attempt.node for attempt in call_span.attempts if not attempt.error)

@@ -632,7 +632,7 @@ def _split_into_batches(events: list[NewEvent]) -> list[list[NewEvent]]:
 
 async def _publish_together(node: Node, batch: list[NewEvent], headers: Mapping[str, str]) -> None:
     """Publish a batch in its events' trace, or else in the trace that the HTTP headers name."""
-    from microos._base.telemetry.span_recorder import span
+    from microos._base.telemetry.open_span import span
 
     first = batch[0]
     parent: Mapping[str, str]

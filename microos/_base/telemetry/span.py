@@ -7,6 +7,18 @@ import msgspec
 CANCELLED = "cancelled"
 """The `error` of a span that was cancelled."""
 
+INTERNAL = "own"
+"""The span kind for a node's internal work, which isn't part of any request."""
+
+NON_REQUEST_KINDS = {INTERNAL, "commit"}
+"""Span kinds that never cause a trace to be stored.
+
+`commit` is included because nodes also commit internal changes that aren't part of any request.
+"""
+
+SERVER = "server"
+"""The span kind for incoming HTTP requests (`trace/_web.py`)."""
+
 TASK_ID = "task"
 """The field that marks a handler span as an attempt of a background task."""
 

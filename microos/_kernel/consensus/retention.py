@@ -43,7 +43,7 @@ import msgspec
 import trio
 
 from microos._base.encoding.codec import encode
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._base.timing.backoff import Backoff
 from microos._base.timing.clock import next_second
 from microos._kernel.consensus.log import ReplicatedLog

@@ -31,7 +31,7 @@ from microos._base.encoding.codec import ENCODE_ERRORS, Decoder, encode, type_na
 from microos._base.python.arguments import require_str
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import is_in_trace
+from microos._base.telemetry.recorded_span import is_in_trace
 from microos._base.types import NodeId
 from microos._base.values import Codec, InvalidValueError, codec_of
 from microos._base.values.secrets import without_marker

@@ -31,7 +31,7 @@ import trio
 from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import encode
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel
 from microos.errors import ConflictError, MicroosError, UnavailableError

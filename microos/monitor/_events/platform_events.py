@@ -31,7 +31,7 @@ import msgspec
 
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import Decoder
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._base.types import NodeId
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.kernel import Kernel

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.ring_membership import NO_ADVERT, advert_of
 from microos.discovery._discovery import Discovery

@@ -34,7 +34,8 @@ from typing import Any, Protocol
 import msgspec
 
 from microos._base import limits
-from microos._base.telemetry.span_recorder import OpenSpan, RecordedSpan
+from microos._base.telemetry.open_span import OpenSpan
+from microos._base.telemetry.recorded_span import RecordedSpan
 from microos._base.telemetry.trace_context import replace_split_entry, with_split_entry
 from microos._kernel.calls.incoming import NO_METADATA
 from microos._kernel.calls.outgoing import CallerStreams

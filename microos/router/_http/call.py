@@ -17,8 +17,9 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from microos._base.addresses.urls import redact_path
-from microos._base.telemetry.span_recorder import current_span, request_headers
+from microos._base.telemetry.recorded_span import current_span
 from microos._base.telemetry.trace_context import extract_parent, select_trace_headers
+from microos._base.telemetry.trace_headers import request_headers
 from microos.discovery._instance import Instance
 from microos.discovery._record import is_internal
 from microos.errors import MicroosError, NoMemberError

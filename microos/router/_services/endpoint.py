@@ -15,7 +15,7 @@ from microos._base.concurrency.callbacks import do_nothing
 from microos._base.python.fields import closest_name
 from microos._base.telemetry.durations import FAILED, outcome_of
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import RecordedSpan
+from microos._base.telemetry.recorded_span import RecordedSpan
 from microos._base.types import NodeId, RandomSource
 from microos._kernel.formation.readiness import AWAITING_STATE
 from microos.discovery._instance import Instance

@@ -21,7 +21,7 @@ from contextlib import suppress
 
 import msgspec
 
-from microos._base.telemetry.span_recorder import LocalTrace
+from microos._base.telemetry.recorded_span import LocalTrace
 from microos._base.telemetry.trace_context import SPLIT_PREFIX, split_entry_of
 from microos.rpc.metadata import Metadata
 

@@ -16,7 +16,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._base.values.times import Duration, Instant
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.batches import in_batches

@@ -12,7 +12,7 @@ from math import inf
 
 from microos._base import limits
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._base.timing.backoff import Backoff
 from microos._base.types import BootId, NodeId, SessionId
 from microos.errors import MicroosError

@@ -27,7 +27,7 @@ from microos._base.failures.exceptions import RESULT_MISMATCH, leaves_of
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
 from microos._base.python.signatures import signature_of
-from microos._base.telemetry.span_recorder import RecordedSpan, current_span
+from microos._base.telemetry.recorded_span import RecordedSpan, current_span
 from microos._base.values import Codec, InvalidValueError, hints_of, storage_codec_of
 from microos._base.values.secrets import add_marker, without_marker
 from microos._endpoints.remote import DECLARATION, CrossingTaskError, contract_of, reject_coroutine

@@ -21,7 +21,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.telemetry.log_record import log_event
-from microos._base.telemetry.span_recorder import INTERNAL
+from microos._base.telemetry.span import INTERNAL
 from microos._base.timing.backoff import Backoff
 from microos._base.values.times import to_datetime
 from microos._endpoints.endpoint import Endpoint

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from microos import ConflictError, Node, Service, Settings, UncertainError
-from microos._base.telemetry import span_recorder
+from microos._base.telemetry import recorded_span
 from microos.auth import generate_secret
 from microos.ring import coordination, transit
 from microos.router import Policy
@@ -105,7 +105,7 @@ def test_nothing_accumulates_in_the_workers_that_outlive_their_siblings(
 ) -> None:
     monkeypatch.setattr(coordination, "OUTCOME_TTL", RETENTION)
     monkeypatch.setattr(transit, "PEER_TTL", RETENTION)
-    monkeypatch.setattr(span_recorder, "BLOCK_SIZE", 1)
+    monkeypatch.setattr(recorded_span, "BLOCK_SIZE", 1)
     set_limits(monkeypatch, INSTANCE_CHANGES_MAX=1, KV_DURABLE_CHANGES=1)
     settings = tune(
         Settings.lan(secret=generate_secret()),

@@ -41,6 +41,7 @@ BOUNDED = {
     "GossipTable._recent_records": "16 records",
     "Kv._reopen": "HANDLES_KEPT",
     "LagMeter._handled_until": "the number of groups",
+    "RetentionBucket._retained_at": "TRACES_WAITING",
     "Routing._endpoints": "ROUTER_ENDPOINTS",
     "Routing._seen_services": "ROUTER_SERVICES",
     "Routing._services": "ROUTER_ENDPOINTS",
@@ -51,7 +52,6 @@ BOUNDED = {
     "TtlClock.offsets": "READINGS_MAX",
     "WriteQueue._shedder_of": "KINDS_MAX",
     "microos._kernel.net.reading._unused_buffers": "one for each concurrent read",
-    "_RetentionBucket._retained_at": "TRACES_WAITING",
 }
 """The attributes that may remember, each with its bound. A limit that only fills isn't one."""
 

@@ -20,6 +20,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 import microos
 from microos import blocking
+from microos._base.telemetry import recorded_span
 from microos._base.telemetry import span_recorder as recorder
 from microos._base.telemetry.span import Span, SpanEvent
 from microos.errors import SettingsError
@@ -296,7 +297,7 @@ def test_an_opentelemetry_collector_receives_a_failed_trace(server: Server) -> N
 
 @pytest.mark.proc
 def test_opentelemetry_spans_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "external_tracer", None)
+    monkeypatch.setattr(recorded_span, "external_tracer", None)
     provider = TracerProvider()
     otel.bridge_opentelemetry(provider)
     tracer = provider.get_tracer("tests")
@@ -322,7 +323,7 @@ def test_opentelemetry_spans_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_the_bridge_passes_on_state_flags_and_tracebacks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "external_tracer", None)
+    monkeypatch.setattr(recorded_span, "external_tracer", None)
     monkeypatch.setattr(recorder, "recorders", [new_recorder()])
     provider, propagator = TracerProvider(), TraceContextTextMapPropagator()
     otel.bridge_opentelemetry(provider)
@@ -343,7 +344,7 @@ def test_the_bridge_passes_on_state_flags_and_tracebacks(monkeypatch: pytest.Mon
 
 
 def test_the_bridge_keeps_no_token_from_a_url(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder, "external_tracer", None)
+    monkeypatch.setattr(recorded_span, "external_tracer", None)
     monkeypatch.setattr(recorder, "recorders", [new_recorder()])
     provider = TracerProvider()
     otel.bridge_opentelemetry(provider)

@@ -13,8 +13,9 @@ from starlette.testclient import TestClient
 from microos import RejectedError, http, trace
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.metric_registry import Registry
+from microos._base.telemetry.open_span import internal_work
 from microos._base.telemetry.span import TraceQuery
-from microos._base.telemetry.span_recorder import SpanRecorder, internal_work, recorders
+from microos._base.telemetry.span_recorder import SpanRecorder, recorders
 from microos.trace._search import TraceIndex, propose
 from microos.trace._tree import span_tree
 from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware

@@ -10,7 +10,7 @@ from microos import Service, Settings
 from microos._base.addresses.url_request import request_for
 from microos._base.addresses.urls import redact_request_url, redact_url, redact_urls
 from microos._base.telemetry.log_record import record
-from microos._base.telemetry.span_recorder import to_field_value
+from microos._base.telemetry.recorded_span import to_field_value
 from microos.config._sources import UrlReader
 from microos.db._backends.backend import open_backend
 from microos.errors import SettingsError

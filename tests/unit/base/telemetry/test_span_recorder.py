@@ -19,8 +19,9 @@ from hypothesis import strategies as st
 
 import microos
 from microos._base import limits
+from microos._base.telemetry.recorded_span import BLOCK_SIZE, current_span
 from microos._base.telemetry.span import Span
-from microos._base.telemetry.span_recorder import BLOCK_SIZE, SpanRecorder, current_span, recorders
+from microos._base.telemetry.span_recorder import SpanRecorder, recorders
 from microos._base.telemetry.trace_context import RemoteParent
 from microos.errors import RejectedError
 from microos.trace._tree import span_tree

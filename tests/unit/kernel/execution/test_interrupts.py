@@ -13,7 +13,7 @@ import pytest
 import microos
 from microos import blocking
 from microos._base.concurrency import shared_state
-from microos._base.telemetry.span_recorder import current_span
+from microos._base.telemetry.recorded_span import current_span
 from microos._kernel.execution.portal.proxy import handle_of
 from tests.support.app import PATIENCE, SETTINGS
 from tests.support.data_paths import data_connections
