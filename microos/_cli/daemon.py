@@ -28,8 +28,9 @@ from microos._base.types import Address, parse_address
 from microos._base.version import microos_version
 from microos._cli.exits import report_error, report_write_error
 from microos._cli.secrets import read_secret
-from microos._cli.signals import StopRequests, make_terminable
+from microos._cli.signals import handling_stop_signals, make_terminable
 from microos._cli.usage import OptionParser
+from microos._hosting.servers.stop_requests import CommandPhase, StopRequests
 from microos._node.internals import features_of
 from microos.errors import MicroosError, RejectedError, SettingsError, UnavailableError
 from microos.log._file import RotatingLogFile
@@ -383,7 +384,7 @@ def _run(
     try:
         external = _external_services(services)
         server = http_server(http)
-        with stop_requests.from_signals():
+        with handling_stop_signals(stop_requests):
             open_node = opener(
                 external,
                 seeds=(),
@@ -516,13 +517,14 @@ class _NodeStopper:
 
     def apply_requests(self) -> None:
         """Act on all requests so far. It is safe to call this repeatedly."""
-        self._log_once("node.leaving", self._requests.stop)
-        self._log_once("node.aborting", self._requests.abort)
-        if self._requests.stop:
+        for phase, signal_name in self._requests.signal_names.copy().items():
+            event = "node.aborting" if phase is CommandPhase.ABORTING else "node.leaving"
+            self._log_once(event, signal_name)
+        if self._requests.phase is not CommandPhase.SERVING:
             self._should_stop.set()
             if self._cancels_open and self.node is None:
                 self.startup_scope.cancel()
-        if self._requests.abort and self.node is not None:
+        if self._requests.is_aborted and self.node is not None:
             self.node.abort_shutdown()
 
     def _log_once(self, event: str, signal_name: str) -> None:

@@ -28,7 +28,7 @@ from microos._base.types import Address
 from microos._cli import daemon
 from microos._cli.exits import INTERRUPTED, USAGE, report_error
 from microos._cli.importing import TargetImportError, format_failure, import_target, split_target
-from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
+from microos._cli.signals import STOP_SIGNALS, handling_stop_signals, signal_handlers
 from microos._cli.supervisor import (
     EXIT_TIMEOUT,
     Supervisor,
@@ -41,6 +41,12 @@ from microos._cli.usage import OptionParser
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.detection import declare_server
 from microos._hosting.servers.reloading import HELD_SIGNALS, Invocation
+from microos._hosting.servers.stop_requests import (
+    TRANSITIONS,
+    CommandPhase,
+    StopRequests,
+    meaning_of,
+)
 from microos._node.internals import features_of, wait_running
 from microos.errors import MicroosError, SettingsError
 from microos.log._output import log_node_event, uninstall
@@ -174,11 +180,7 @@ def _load_process(options: argparse.Namespace) -> ServiceProcess:
 
 def _serve_here(process: ServiceProcess, invocation: Invocation) -> int:
     """Serve in this process, without a supervisor, and start over on SIGHUP."""
-    requests = StopRequests()
-
-    def on_hangup(*_: object) -> None:
-        if not requests.stop:
-            requests.add(signal.SIGTERM if invocation.has_lost_terminal() else signal.SIGHUP)
+    requests = invocation.requests
 
     def on_imported(services: Sequence[Service]) -> None:
         from microos._hosting.companions.dedicated import declare_dedicated_worker
@@ -188,11 +190,11 @@ def _serve_here(process: ServiceProcess, invocation: Invocation) -> int:
         if has_process_tasks(services, process.settings.task):
             declare_dedicated_worker(
                 services[0].name,
-                is_stopping=lambda: invocation.decide(stops=not requests.is_reload),
+                is_stopping=invocation.decide,
                 has_process_tasks=True,
             )
         invocation.collect_children()
-        handlers.enter_context(requests.from_signals())  # They have to outlast the node.
+        handlers.enter_context(handling_stop_signals(requests))  # They have to outlast the node.
 
     process = replace(
         process,
@@ -201,14 +203,13 @@ def _serve_here(process: ServiceProcess, invocation: Invocation) -> int:
         cancels_open=not invocation.is_repeated,
         stayed_since=invocation.stayed_since,
     )
-    with signal_handlers({signal.SIGHUP: on_hangup}), ExitStack() as handlers:
+    with signal_handlers({signal.SIGHUP: requests.on_signal}), ExitStack() as handlers:
         if invocation.is_repeated:
-            handlers.enter_context(requests.from_signals())
+            handlers.enter_context(handling_stop_signals(requests))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_SIGNALS)
         code = process(link=None)
-        is_reload = requests.is_reload or invocation.must_repeat
-        if is_reload and code != INTERRUPTED and not requests.abort:
-            invocation.repeat(should_stop=lambda: not requests.is_reload)
+        if code != INTERRUPTED:
+            invocation.repeat_if_reloading()
     return code
 
 
@@ -329,7 +330,7 @@ class ServiceProcess:
                     cancels_open=self.cancels_open,
                 )
             finally:
-                if not stop_requests.abort:  # An abort has started the timer, so don't reset it.
+                if not stop_requests.is_aborted:  # That has started the timer, so don't reset it.
                     exit_soon()
 
         if link is not None:
@@ -370,7 +371,7 @@ class ServiceProcess:
 
 
 def _exit_soon_if_aborted(stop_requests: StopRequests) -> None:
-    if stop_requests.abort:
+    if stop_requests.is_aborted:
         exit_soon()
 
 
@@ -448,7 +449,7 @@ def _run_with_front_end(
 
     if front_end == "asyncio":
         return _run_with_asyncio(serve, requests)
-    with requests.from_signals():
+    with handling_stop_signals(requests):
         if front_end == "trio":
             return trio.run(serve, same_loop_adapter)
         # What remains is "threads", whose front end is its own adapter.
@@ -466,7 +467,7 @@ def _run_with_asyncio(
         # This only makes signals wake the loop. Its own handlers wouldn't run while it is blocked.
         for number in STOP_SIGNALS:
             loop.add_signal_handler(number, do_nothing)
-        return requests.from_signals()
+        return handling_stop_signals(requests)
 
     return run_beside_asyncio(serve, receiving_signals)
 
@@ -497,15 +498,16 @@ class _WorkerPool(Supervisor):
         self._unready_workers = 0
 
     def on_signal(self, number: int) -> None:
-        is_hangup = number == signal.SIGHUP
-        if self.is_stopping:
-            if not is_hangup:
+        # The old workers serve throughout a reload, so the pool never stays in that phase.
+        phase = CommandPhase.STOPPING if self.is_stopping else CommandPhase.SERVING
+        match TRANSITIONS.get((phase, meaning_of(number, self._has_lost_terminal))):
+            case CommandPhase.RELOADING:
+                self._reload()
+            case CommandPhase.STOPPING:
+                self._stop()
+            case CommandPhase.ABORTING:
                 for worker in self.workers:
                     worker.stop(command="abort", timeout=EXIT_TIMEOUT + 1.0)
-        elif is_hangup and not self._has_lost_terminal():
-            self._reload()
-        else:
-            self._stop()
 
     def _reload(self) -> None:
         """Start new workers beside the old ones, which keep serving if the release is broken."""

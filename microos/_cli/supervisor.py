@@ -32,7 +32,8 @@ from typing import Any, Literal
 from microos._base.python.internals import REMEDY
 from microos._base.telemetry.log_record import LogRecord
 from microos._base.timing.backoff import Backoff
-from microos._cli.signals import STOP_SIGNALS, StopRequests, signal_handlers
+from microos._cli.signals import STOP_SIGNALS, signal_handlers
+from microos._hosting.servers.stop_requests import StopRequests
 from microos.log._output import log_node_event
 
 RESTART_BACKOFF = Backoff(0.5, 30.0)
@@ -66,7 +67,7 @@ class WorkerLink:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self.requests = StopRequests(aborts_on_repeat=False)
+        self.requests = StopRequests(lambda _: "dismiss")
         self.may_start = threading.Event()
         self.is_dismissed = False
         """Whether the supervisor has told this worker to stop, or is gone."""
@@ -89,7 +90,7 @@ class WorkerLink:
                         self.is_dismissed = True
                         os.kill(os.getpid(), signal.SIGTERM)
                     case "abort":
-                        self.requests.add(signal.SIGTERM, aborts=True)
+                        self.requests.add("abort", signal.SIGTERM)
                     case int(count):
                         self.unready_workers = count
                     case LogRecord() as event:

@@ -15,5 +15,6 @@ microos runs by itself is another matter: `http/_server.py` and `_cli/dev_app.py
 | `app_name.py` | Names a web application that has no service. |
 | `app_origin.py` | Finds out how the server has created the application. |
 | `reloading.py` | Reloads a dedicated worker, which is its own server, on SIGHUP. |
+| `stop_requests.py` | The table of what each signal does to a command that runs a node. |
 | `releases.py` | Follows a symlink to the next release. |
 """

@@ -15,10 +15,9 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, MutableMapping
+from collections.abc import MutableMapping
 from contextlib import suppress
 from multiprocessing import spawn
-from typing import NoReturn
 
 from microos._base.process import platform
 from microos._base.python.internals import run_exit_hooks
@@ -28,6 +27,7 @@ from microos._hosting.servers.releases import (
     find_links,
     symlinks_in_pwd,
 )
+from microos._hosting.servers.stop_requests import StopRequests, meaning_of
 from microos.errors import MicroosError
 
 VARIABLE = "_MICROOS_RELOAD"
@@ -59,13 +59,14 @@ class Invocation:
         """When the code was loaded before, if the latest reload may have missed a symlink."""
         self._terminals = [descriptor for descriptor in (0, 1, 2) if os.isatty(descriptor)]
         self.is_repeated = bool(inherited)
-        self.must_repeat = False
+        self.requests = StopRequests(lambda number: meaning_of(number, self.has_lost_terminal))
+        self._must_repeat = False
         """Whether the node has closed for a reload, which a request to stop can no longer undo."""
 
-    def decide(self, *, stops: bool) -> bool:
+    def decide(self) -> bool:
         """Note whether the closing node stops the agent and the runner, and return that."""
-        self.must_repeat = not stops
-        return stops
+        self._must_repeat = self.requests.is_reload
+        return not self._must_repeat
 
     def has_lost_terminal(self) -> bool:
         """Return whether SIGHUP has its original meaning, and so should stop the command."""
@@ -115,11 +116,13 @@ class Invocation:
         for ids in self._children:
             threading.Thread(target=collect, args=[ids], name="microos-reaper", daemon=True).start()
 
-    def repeat(self, should_stop: Callable[[], bool]) -> NoReturn:
-        """Run the exit hooks, and replace this program with a new run of the same command.
+    def repeat_if_reloading(self) -> None:
+        """If the node closed for a reload, run the exit hooks, and execute the command again.
 
         If there is no release to run, this exits with status 1, as it would if that were broken.
         """
+        if self.requests.is_aborted or not (self.requests.is_reload or self._must_repeat):
+            return
         run_exit_hooks()
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError, AttributeError):  # It is closed or missing.
@@ -141,7 +144,7 @@ class Invocation:
             change.follow(each) if each == sys.argv[0] else each for each in sys.orig_argv[1:]
         ]
         signal.pthread_sigmask(signal.SIG_BLOCK, HELD_SIGNALS)
-        if should_stop():
+        if not self.requests.is_reload:
             signal.raise_signal(signal.SIGTERM)  # It remains pending for the next execution.
         os.execve(sys.executable, [sys.executable, *arguments], environment)
 

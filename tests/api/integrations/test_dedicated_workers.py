@@ -80,19 +80,50 @@ def test_sighup_to_the_group_loads_the_next_release_while_tasks_continue(
     assert "Warning" not in site.log
 
 
+@pytest.mark.parametrize(
+    ("signals", "outcome"),
+    [
+        ("SIGINT SIGHUP", "stops"),
+        ("SIGTERM SIGINT", "aborts"),
+        ("SIGTERM terminal", "stops"),
+        ("SIGHUP SIGHUP", "reloads"),
+        ("SIGHUP SIGTERM SIGHUP", "stops"),
+        ("SIGHUP SIGINT SIGTERM", "aborts"),
+        ("SIGHUP terminal", "stops"),
+    ],
+)
 @pytest.mark.parametrize("command", [DJANGO, RUN])
-def test_sigterm_turns_a_reload_into_a_graceful_stop(command: str, site: Deployment) -> None:
-    worker = site.start_worker(command)
-    site.begin("slow", "in_thread")
-    worker.send_signal(signal.SIGHUP)
-    eventually(lambda: site.processes("worker")[0].phase == "stopping", "the node is closing")
+def test_the_same_signals_have_the_same_outcome(
+    command: str, signals: str, outcome: str, site: Deployment
+) -> None:
+    site.variables["MICROOS_SHUTDOWN__GRACE_PERIOD"] = "300"
+    first, *later = signals.split()
+    emulator, terminal = pty.openpty()
+    with open(emulator, "rb") as window, open(terminal, "rb"):
+        worker = site.start(f"{command} < {os.ttyname(terminal)}")
+        [runner] = eventually(
+            lambda: [each.runner for each in site.processes("runner") if each.runner],
+            "it has started",
+        )
+        site.begin("slow", "in_thread")  # The node can't close gracefully before this finishes.
 
-    worker.terminate()
-    worker.send_signal(signal.SIGHUP)  # This neither aborts the stop nor undoes it.
+        worker.send_signal(signal.Signals[first])
+        eventually(lambda: site.processes("worker")[0].phase == "stopping", "the node is closing")
+        for name in later:
+            if name == "terminal":
+                window.close()
+            worker.send_signal(signal.SIGHUP if name == "terminal" else signal.Signals[name])
 
-    site.finish("slow")
-    assert worker.wait(TIMEOUT) == 0
-    assert not live_processes(site.root / "data")
+        if outcome == "aborts":
+            assert worker.wait(TIMEOUT) >= 0
+            return
+        site.finish("slow")
+        if outcome == "reloads":
+            eventually(lambda: site.has_one_new_runner(runner), "it has reloaded")
+            assert worker.poll() is None
+        else:
+            assert worker.wait(TIMEOUT) == 0
+            assert not live_processes(site.root / "data")
 
 
 @pytest.mark.parametrize("moment", ["atexit.register(linger)", "linger()"], ids=["exit", "import"])

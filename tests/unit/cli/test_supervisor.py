@@ -12,8 +12,9 @@ from queue import SimpleQueue
 import pytest
 
 from microos._cli.dev import _DevSupervisor
-from microos._cli.signals import StopRequests
+from microos._cli.signals import signal_handlers
 from microos._cli.supervisor import Worker, WorkerLink
+from microos._hosting.servers.stop_requests import CommandPhase, StopRequests
 from tests.support.processes import TIMEOUT
 
 PROJECT = """
@@ -26,25 +27,30 @@ apps = [{ app = "gateway:app", port = 0 }]
 def test_a_second_signal_aborts_the_shutdown() -> None:
     requests = StopRequests()
 
-    requests.add(signal.SIGTERM)
-    assert (requests.stop, requests.abort) == ("SIGTERM", "")
-    requests.add(signal.SIGINT)
-    assert (requests.stop, requests.abort) == ("SIGTERM", "SIGINT")
+    requests.on_signal(signal.SIGTERM, None)
+    assert requests.signal_names[requests.phase] == "SIGTERM"
+    assert not requests.is_aborted
+    requests.on_signal(signal.SIGINT, None)
+    assert requests.signal_names[requests.phase] == "SIGINT"
+    assert requests.is_aborted
 
 
 def test_a_worker_stops_without_aborting_when_its_supervisor_is_gone() -> None:
     supervisor_end, worker_end = multiprocessing.Pipe()
     link = WorkerLink(worker_end)
-    link.requests.add(signal.SIGINT)  # A process manager has signalled every process.
+    link.requests.on_signal(signal.SIGINT, None)  # A process manager has signalled every process.
     handled = SimpleQueue[None]()
-    link.requests.callbacks.append(lambda: handled.put(None))
+
+    def on_signal(number: int, frame: object) -> None:
+        link.requests.on_signal(number, frame)
+        handled.put(None)
 
     supervisor_end.close()
-    with worker_end, link.requests.from_signals():
+    with worker_end, signal_handlers({signal.SIGTERM: on_signal}):
         link.listen()
         handled.get(timeout=TIMEOUT)
 
-    assert link.requests.abort == ""
+    assert link.requests.phase is CommandPhase.STOPPING
 
 
 class DevRun:

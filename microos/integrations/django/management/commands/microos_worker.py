@@ -35,12 +35,14 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def handle(self, *arguments: Any, **options: Any) -> None:
         self._invocation = Invocation()
-        self._request = ""  # It becomes "stop" or "reload", and a reload can become a stop.
+        requests = self._invocation.requests
+        requests.callbacks.append(self._interrupt)
+        self._has_request = False
         self._must_open = self._invocation.is_repeated  # Until then, a request only gets noted.
-        signal.signal(signal.SIGHUP, self._on_hangup)
-        signal.signal(signal.SIGTERM, self._on_stop)
+        signal.signal(signal.SIGHUP, requests.on_signal)
+        signal.signal(signal.SIGTERM, requests.on_signal)
         if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # A shell's `&` has it ignored.
-            signal.signal(signal.SIGINT, self._on_stop)
+            signal.signal(signal.SIGINT, requests.on_signal)
         if options["tasks"] is not None:
             # The node loads the project's settings when it opens, and variables take precedence.
             os.environ["MICROOS_TASK__ONLY"] = options["tasks"]
@@ -50,8 +52,7 @@ class Command(BaseCommand):  # type: ignore[misc]
                 self._serve()
         except MicroosError as error:
             raise CommandError(escape_for_terminal(str(error))) from error
-        if self._request == "reload" or self._invocation.must_repeat:
-            self._invocation.repeat(should_stop=lambda: self._request == "stop")
+        self._invocation.repeat_if_reloading()
 
     def _serve(self) -> None:
         try:
@@ -61,13 +62,13 @@ class Command(BaseCommand):  # type: ignore[misc]
                 warn_if_release_is_unchanged(self._invocation.stayed_since)
             declare_dedicated_worker(
                 services[0].name,
-                is_stopping=lambda: self._invocation.decide(stops=self._request != "reload"),
+                is_stopping=self._invocation.decide,
                 has_process_tasks=has_process_tasks(services, project_options().settings.task),
             )
             self._invocation.collect_children()
             project_node._opened()
             self._must_open = False
-            if self._request:
+            if self._has_request:
                 return
             project_node.wait_ready()
             directory = platform.working_directory()  # This shows which release it runs.
@@ -77,16 +78,10 @@ class Command(BaseCommand):  # type: ignore[misc]
         finally:
             project_node.close()
 
-    def _on_hangup(self, *_: object) -> None:
-        if not self._request:
-            self._request = "stop" if self._invocation.has_lost_terminal() else "reload"
-            if not self._must_open:
-                raise _Interrupted(0)
-
-    def _on_stop(self, *_: object) -> None:
-        previous, self._request = self._request, "stop"
+    def _interrupt(self) -> None:
+        is_first, self._has_request = not self._has_request, True
         # If the node is closing already, the exception aborts that. A reload only becomes a stop.
-        if previous == "stop" or not (previous or self._must_open):
+        if self._invocation.requests.is_aborted or (is_first and not self._must_open):
             raise _Interrupted(0)
 
 
