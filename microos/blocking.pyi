@@ -14,8 +14,8 @@ from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any, Self, overload
 
-from microos._base.security.access import Identity
 from microos._base.security.audit import AuditRecord
+from microos._base.security.authentication import Identity
 from microos._base.security.policy import Decision, EnforcementMode, Rule
 from microos._base.telemetry.metric_registry import MetricFamily
 from microos._base.telemetry.open_span import OpenSpan

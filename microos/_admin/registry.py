@@ -33,16 +33,9 @@ from microos._admin.output import AbsenceCheck, Renderer
 from microos._admin.short_ids import ShortId
 from microos._base.failures.excerpts import shortened
 from microos._base.python.signatures import signature_of
-from microos._base.security.access import (
-    ADMIN,
-    POLICY_LOAD_TIMEOUT,
-    Actor,
-    ActorKind,
-    Authorizer,
-    acting_as,
-    actor,
-    on_behalf_of,
-)
+from microos._base.security.actors import Actor, ActorKind, acting_as, actor, on_behalf_of
+from microos._base.security.authorizer import POLICY_LOAD_TIMEOUT, Authorizer
+from microos._base.security.scopes import ADMIN
 from microos.errors import MicroosError, RejectedError
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ import trio
 
 from microos._admin.attach import attach_admin
 from microos._base.process import forks, platform
-from microos._base.security.access import POLICY_LOAD_TIMEOUT
+from microos._base.security.authorizer import POLICY_LOAD_TIMEOUT
 from microos._base.security.user_credential import is_own_data_dir
 from microos._base.telemetry.identity import identify
 from microos._base.telemetry.log_record import DiagnosticConverter, log_event

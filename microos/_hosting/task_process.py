@@ -33,7 +33,7 @@ from microos._base.process import platform
 from microos._base.process.forks import close_in_children
 from microos._base.process.test_runs import join_test_run
 from microos._base.python.internals import run_exit_hooks
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.telemetry import recorded_span, sentry, span_recorder
 from microos._base.telemetry.durations import outcome_labels
 from microos._base.telemetry.identity import identify

@@ -22,7 +22,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
 from microos._kernel.calls.access_control import AccessControl

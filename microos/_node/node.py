@@ -18,7 +18,7 @@ import trio
 import microos.event
 from microos._base import limits
 from microos._base.python.arguments import require_seconds
-from microos._base.security.access import ADMIN
+from microos._base.security.scopes import ADMIN
 from microos._base.values import UNTYPED
 from microos._endpoints.remote import (
     OPTION_TYPES,

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 from microos._base.addresses.urls import redact_url
 from microos._base.failures.excerpts import quoted
-from microos._base.security.access import RESERVED_PREFIXES
+from microos._base.security.policy import RESERVED_PREFIXES
 from microos._base.types import is_loopback_host
 from microos._kernel.net.http_client import check_ca, parse_url
 from microos._peering.state_machine import Peering

@@ -13,7 +13,9 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
-from microos._base.security.access import EXPORT_SERVICE, EXPORT_TOPIC, Identity, acting_as
+from microos._base.security.actors import acting_as
+from microos._base.security.authentication import Identity
+from microos._base.security.scopes import EXPORT_SERVICE, EXPORT_TOPIC
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos._kernel.membership.health import HEALTH, Health

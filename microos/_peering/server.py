@@ -14,7 +14,7 @@ from microos._base import limits
 from microos._base.concurrency.task_pool import TaskPool
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.ordered_set import OrderedSet
-from microos._base.security.access import EXPORT_SERVICE
+from microos._base.security.scopes import EXPORT_SERVICE
 from microos._kernel.kernel import Kernel
 from microos._peering.exports import Exports, rejection
 from microos._peering.messages import (

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 import msgspec
 
 from microos._base import limits
-from microos._base.security.access import AuditContext
-from microos._base.security.audit import AuditSnapshot, AuditTrail
+from microos._base.security.audit import AuditContext, AuditSnapshot, AuditTrail
 from microos._base.types import SessionId, pack_position
 from microos.errors import LimitError
 from microos.raft.entry import CommandStamp

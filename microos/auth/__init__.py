@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING
 from microos._base.python.exports import export_lazily
 
 if TYPE_CHECKING:
-    from microos._base.security.access import Identity, acting_as, current_identity
+    from microos._base.security.actors import acting_as, current_identity
     from microos._base.security.audit import AuditRecord
+    from microos._base.security.authentication import Identity
     from microos._base.security.policy import Decision, EnforcementMode, Rule
     from microos.auth._accounts import Account, Accounts
     from microos.auth._auth import Auth

@@ -9,7 +9,7 @@ from microos._base.addresses.urls import redact_url, split_url
 from microos._base.failures.exceptions import MultiStepChange
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
-from microos._base.security.access import ADMIN, SCOPE, SIGN_UP, check_scope_name
+from microos._base.security.scopes import ADMIN, SCOPE, SIGN_UP, check_scope_name
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
 from microos.auth import _passwords as passwords

@@ -16,8 +16,9 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from microos._base.python.arguments import require_seconds, require_str
-from microos._base.security.access import ADMIN, ADMIN_READ, Identity
 from microos._base.security.audit import AuditRecord, newest_first
+from microos._base.security.authentication import Identity
+from microos._base.security.scopes import ADMIN, ADMIN_READ
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
 from microos.auth import _tokens as tokens

@@ -1,15 +1,15 @@
 """The internal driver for `auth`, which applies the replicated accounts and rules to this node.
 
-The `Authorizer` (`_base/security/access.py`) makes every authorization decision, but belongs to a
-lower layer and can't import this package. This driver therefore provides it with the current rules,
-a `TokenAuthority` and the service account's token.
+The `Authorizer` (`_base/security/authorizer.py`) makes every authorization decision, but belongs to
+a lower layer and can't import this package. This driver therefore provides it with the current
+rules, a `TokenAuthority` and the service account's token.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from microos._base.security.access import (
+from microos._base.security.authentication import (
     PEERING_TOKEN_PREFIX,
     Identity,
     TokenAuthority,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from microos._base.security.access import Identity, TokenRecipient
+from microos._base.security.authentication import Identity, TokenRecipient
 from microos._base.security.keyring import DecryptionError, Keyring
 from microos._kernel.kernel import Kernel
 from microos._kernel.observability.diagnostics import ClusterEstablished

@@ -5,7 +5,7 @@ from math import inf
 import trio
 
 from microos._base.python.arguments import require_seconds
-from microos._base.security.access import AuditContext
+from microos._base.security.audit import AuditContext
 from microos._kernel.consensus.retention import RetentionTimer
 from microos._kernel.kernel import Kernel
 from microos.auth._messages import (

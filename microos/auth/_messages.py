@@ -13,7 +13,7 @@ import msgspec
 from microos._base import limits
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
-from microos._base.security.access import AuditContext, Number, Text
+from microos._base.security.audit import AuditContext, Number, Text
 from microos._base.security.policy import EnforcementMode, Rule
 from microos._kernel.consensus.retention import ClockReading
 

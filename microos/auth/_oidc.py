@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.codec import DECODE_ERRORS
-from microos._base.security.access import LEEWAY, Identity
+from microos._base.security.authentication import LEEWAY, Identity
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos.auth import _oidc_discovery as discovery

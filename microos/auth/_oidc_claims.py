@@ -19,8 +19,9 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS
-from microos._base.security.access import EXTERNAL_PREFIX, LEEWAY, SCOPE, Identity
+from microos._base.security.authentication import EXTERNAL_PREFIX, LEEWAY, Identity
 from microos._base.security.grants import parse_grant
+from microos._base.security.scopes import SCOPE
 from microos.auth._tokens import invalid_token
 from microos.settings import OidcSettings
 

@@ -15,7 +15,8 @@ import trio
 
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.encoding.text import bare_secret
-from microos._base.security.access import Identity, acts_for_itself
+from microos._base.security.actors import acts_for_itself
+from microos._base.security.authentication import Identity
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel
 from microos.auth._issuer import TokenIssuer

@@ -9,12 +9,8 @@ because it is only accepted on a connection from that node, and nodes trust each
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.security.access import (
-    EXPORT_PREFIX,
-    PEERING_TOKEN_PREFIX,
-    Identity,
-    TokenRecipient,
-)
+from microos._base.security.authentication import PEERING_TOKEN_PREFIX, Identity, TokenRecipient
+from microos._base.security.scopes import EXPORT_PREFIX
 from microos.auth._log import AuthLog
 from microos.auth._messages import StoredAccount
 from microos.auth._passwords import matches_generated

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from microos._base.security.access import ADMIN, actor, check_scope_name
+from microos._base.security.actors import actor
 from microos._base.security.policy import (
     ANY_ACCOUNT,
     Decision,
@@ -10,6 +10,7 @@ from microos._base.security.policy import (
     Rule,
     check_resource,
 )
+from microos._base.security.scopes import ADMIN, check_scope_name
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.kernel import Kernel
 from microos.auth._accounts import Accounts, is_administrator, read_account

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import trio
 
-from microos._base.security.access import ADMIN
+from microos._base.security.scopes import ADMIN
 from microos._base.security.web_request import RequestSender, current_sender
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.kernel import Kernel

@@ -27,8 +27,8 @@ from typing import get_args
 import msgspec
 
 from microos._base import limits
-from microos._base.security.access import LEEWAY
 from microos._base.security.audit import AuditSnapshot, AuditTrail
+from microos._base.security.authentication import LEEWAY
 from microos._base.security.policy import EnforcementMode, Rule
 from microos._base.types import SessionId, pack_position
 from microos._kernel.consensus.retention import RetentionClock

@@ -33,7 +33,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.python.extras import missing_extra
-from microos._base.security.access import LEEWAY, Identity
+from microos._base.security.authentication import LEEWAY, Identity
 from microos._base.security.keyring import Keyring
 from microos.auth._messages import SigningKey, StoredAccount, TokenProblem
 from microos.auth._state_machine import ACCESS_TOKEN_TTL_MAX, AuthStateMachine

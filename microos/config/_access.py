@@ -5,7 +5,9 @@ namespace, which every node needs in order to operate and may therefore read. Ch
 the scope of the admin operation that manages it, whichever way the change is made.
 """
 
-from microos._base.security.access import ADMIN, RESERVED_PREFIXES, Authorizer
+from microos._base.security.authorizer import Authorizer
+from microos._base.security.policy import RESERVED_PREFIXES
+from microos._base.security.scopes import ADMIN
 from microos.config._paths import DEFAULT
 
 _BUILT_IN = {

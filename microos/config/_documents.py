@@ -13,7 +13,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import encode_in_order
 from microos._base.python.arguments import require_seconds, require_str
-from microos._base.security.access import OWNER_NAME, actor
+from microos._base.security.actors import OWNER_NAME, actor
 from microos._base.timing.hlc import HybridClock
 from microos._base.types import Version
 from microos._base.values import UNTYPED, InvalidValueError

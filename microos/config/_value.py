@@ -11,7 +11,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode, encode_in_order, type_name
 from microos._base.python.arguments import require_seconds
-from microos._base.security.access import on_behalf_of
+from microos._base.security.actors import on_behalf_of
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import Codec, InvalidValueError, storage_codec_of
 from microos._base.values.shapes import Shape

@@ -20,7 +20,7 @@ import trio
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_count, require_str
-from microos._base.security.access import acting_as, actor
+from microos._base.security.actors import acting_as, actor
 from microos._kernel.execution.handle import Handle, any_thread, in_caller, in_node
 from microos._kernel.kernel import Kernel
 from microos.config._config import Config

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.addresses.urls import redact_url
 from microos._base.encoding.codec import encode
-from microos._base.security.access import RESERVED_PREFIXES
+from microos._base.security.policy import RESERVED_PREFIXES
 from microos._base.types import Address, BootId, NodeId, is_loopback_host
 from microos.errors import ConflictError, LimitError
 

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._base.encoding.hashing import xxh3
-from microos._base.security.access import ADMIN, REGISTER_PREFIX, AuditContext
+from microos._base.security.audit import AuditContext
+from microos._base.security.scopes import ADMIN, REGISTER_PREFIX
 from microos._base.types import NodeId, is_loopback_host
 from microos._kernel.kernel import Kernel
 from microos.discovery._catalog import ServiceCatalog

@@ -6,8 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.security.access import AuditContext
-from microos._base.security.audit import AuditSnapshot, AuditTrail
+from microos._base.security.audit import AuditContext, AuditSnapshot, AuditTrail
 from microos._base.types import SessionId, pack_position
 from microos.discovery._registration import (
     Declarer,

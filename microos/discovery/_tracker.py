@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.encoding.hashing import xxh3
-from microos._base.security.access import EXTERNAL_PREFIX
+from microos._base.security.authentication import EXTERNAL_PREFIX
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span import INTERNAL
 from microos._base.timing.backoff import Backoff

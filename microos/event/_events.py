@@ -20,7 +20,7 @@ from microos._base.python.arguments import (
     require_str,
     require_unix_time,
 )
-from microos._base.security.access import ADMIN
+from microos._base.security.scopes import ADMIN
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import UNTYPED, codec_of
 from microos._kernel.execution.handle import Handle, any_thread

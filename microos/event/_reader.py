@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from microos._base.security.access import actor
+from microos._base.security.actors import actor
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import unpack_position
 from microos._base.values import Codec

@@ -24,7 +24,10 @@ import msgspec
 from microos._base import limits
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_str
-from microos._base.security.access import ADMIN_READ, RESERVED_PREFIXES, Authorizer, actor
+from microos._base.security.actors import actor
+from microos._base.security.authorizer import Authorizer
+from microos._base.security.policy import RESERVED_PREFIXES
+from microos._base.security.scopes import ADMIN_READ
 from microos.errors import LimitError, RejectedError, UnauthorizedError
 
 PLATFORM_PREFIX = "microos."

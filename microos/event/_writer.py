@@ -15,7 +15,7 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, encode
 from microos._base.python.arguments import require_str
-from microos._base.security.access import on_behalf_of
+from microos._base.security.actors import on_behalf_of
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.log_record import log_event
 from microos._base.telemetry.span import EVENT_ID

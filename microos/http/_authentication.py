@@ -24,7 +24,8 @@ from typing import Any
 import msgspec
 
 from microos import blocking
-from microos._base.security.access import Identity, _acting, acting_as, end_acting
+from microos._base.security.actors import _acting, acting_as, end_acting
+from microos._base.security.authentication import Identity
 from microos._base.security.web_request import current_request, serving_request
 from microos._base.telemetry.durations import FAILED, OUTCOME_HEADER
 from microos.errors import MicroosError, UnauthorizedError, UnavailableError

@@ -41,7 +41,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 import msgspec
 
 from microos._admin.web.responses import RawResponse
-from microos._base.security.access import command_scope
+from microos._base.security.scopes import command_scope
 from microos.auth._logins import check_login_scopes
 from microos.auth._passwords import BasicSecret
 from microos.auth._tokens import claims_of

@@ -7,7 +7,7 @@ from contextvars import copy_context
 from hashlib import sha256
 from typing import Any
 
-from microos._base.security.access import RESERVED_PREFIXES
+from microos._base.security.policy import RESERVED_PREFIXES
 from microos.integrations._frameworks import process_node
 from microos.kv._arguments import require_bucket_name
 

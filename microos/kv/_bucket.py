@@ -30,7 +30,8 @@ from microos._base import limits
 from microos._base.encoding.codec import type_name
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_seconds
-from microos._base.security.access import CELERY_PREFIX, RESERVED_PREFIXES, Authorizer
+from microos._base.security.authorizer import Authorizer
+from microos._base.security.policy import CELERY_PREFIX, RESERVED_PREFIXES
 from microos._base.timing.clock import Clock
 from microos._base.types import Version
 from microos._base.values import Codec, InvalidValueError, storage_codec_of

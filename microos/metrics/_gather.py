@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from microos._base.encoding.codec import Decoder, encode_in_order
 from microos._base.encoding.hashing import xxh3
-from microos._base.security.access import on_behalf_of
+from microos._base.security.actors import on_behalf_of
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.span import INTERNAL
 from microos._kernel.calls.broadcast import ClusterQuery

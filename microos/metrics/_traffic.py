@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base.encoding.codec import Decoder, encode_in_order
-from microos._base.security.access import PEERING_CALLER
+from microos._base.security.authentication import PEERING_CALLER
 from microos._base.telemetry.distribution import Distribution
 from microos._base.telemetry.durations import FACTOR
 

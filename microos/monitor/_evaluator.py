@@ -17,7 +17,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from microos._base.security.access import Actor, on_behalf_of
+from microos._base.security.actors import Actor, on_behalf_of
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.membership.health import CpuSupply, health_of
 from microos.errors import MicroosError

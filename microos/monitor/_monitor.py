@@ -12,7 +12,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.python.arguments import require_seconds, require_str
-from microos._base.security.access import AccessDenied
+from microos._base.security.denials import AccessDenied
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.execution.handle import Handle, any_thread
 from microos._kernel.membership.health import HEALTH, health_of

@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 
-from microos._base.security.access import Identity, _acting, acting_as, end_acting
+from microos._base.security.actors import _acting, acting_as, end_acting
+from microos._base.security.authentication import Identity
 from microos._kernel.execution.current_node import hosting_node
 from microos._kernel.execution.handle import HandlerDeadline, current_deadline
 from microos._kernel.execution.portal.proxy import handle_of

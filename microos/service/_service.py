@@ -39,7 +39,7 @@ from microos._base import limits
 from microos._base.failures.excerpts import quoted
 from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.python.signatures import signature_of
-from microos._base.security.access import check_scope_name
+from microos._base.security.scopes import check_scope_name
 from microos._base.values import Codec
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import RateLimit

@@ -54,14 +54,14 @@ from microos._base.failures.exceptions import (
     release_frames,
     unwrap_group,
 )
-from microos._base.security.access import (
+from microos._base.security.authentication import (
     LEEWAY,
     PEERING_CALLER,
     PEERING_TOKEN_PREFIX,
-    Authorizer,
     Identity,
     TokenRecipient,
 )
+from microos._base.security.authorizer import Authorizer
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error, log_event
 from microos._base.telemetry.recorded_span import current_span

@@ -17,14 +17,9 @@ import trio
 from msgspec.structs import replace
 
 from microos._base.concurrency.resettable_event import ResettableEvent
-from microos._base.security.access import (
-    EXTERNAL_PREFIX,
-    REGISTER_PREFIX,
-    Actor,
-    Identity,
-    actor,
-    on_behalf_of,
-)
+from microos._base.security.actors import Actor, actor, on_behalf_of
+from microos._base.security.authentication import EXTERNAL_PREFIX, Identity
+from microos._base.security.scopes import REGISTER_PREFIX
 from microos._base.telemetry.log_record import log_event
 from microos._base.timing.clock import next_second
 from microos._kernel.kernel import Kernel

@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from microos._base import limits
-from microos._base.security.access import Actor, on_behalf_of
+from microos._base.security.actors import Actor, on_behalf_of
 from microos._base.telemetry import trace_headers
 from microos._base.telemetry.log_record import log_event
 from microos._base.values.codec import UNTYPED

@@ -41,7 +41,7 @@ from microos._base.concurrency.callbacks import do_nothing
 from microos._base.concurrency.resettable_event import ResettableEvent
 from microos._base.process import forks
 from microos._base.python.arguments import require_seconds, require_str
-from microos._base.security.access import AuditContext
+from microos._base.security.audit import AuditContext
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.timing.backoff import Backoff
 from microos._base.types import FencingToken, SessionId

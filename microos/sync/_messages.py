@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from microos._base import limits
-from microos._base.security.access import AuditContext
+from microos._base.security.audit import AuditContext
 from microos._base.types import FencingToken, SessionId
 from microos.raft.state_machine import SessionEvent
 

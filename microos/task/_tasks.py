@@ -25,7 +25,8 @@ from microos._base.failures.exceptions import MultiStepChange
 from microos._base.failures.excerpts import quoted
 from microos._base.ordered_set import OrderedSet
 from microos._base.python.arguments import require_bool, require_count, require_seconds, require_str
-from microos._base.security.access import RESERVED_PREFIXES, actor
+from microos._base.security.actors import actor
+from microos._base.security.policy import RESERVED_PREFIXES
 from microos._base.values.times import Duration, Instant
 from microos._endpoints.endpoint import TypedContract
 from microos._endpoints.remote import (

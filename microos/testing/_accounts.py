@@ -3,7 +3,9 @@
 from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager
 
-from microos._base.security.access import ADMIN, Actor, Identity, acting_as, on_behalf_of
+from microos._base.security.actors import Actor, acting_as, on_behalf_of
+from microos._base.security.authentication import Identity
+from microos._base.security.scopes import ADMIN
 from microos._node.internals import features_of
 from microos._node.node import Node
 from microos.testing._daemons import TIMEOUT

@@ -19,7 +19,7 @@ from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.failures.excerpts import quoted
-from microos._base.security.access import ADMIN
+from microos._base.security.scopes import ADMIN
 from microos._base.telemetry.background_sender import BackgroundSender
 from microos._base.telemetry.span import (
     INTERNAL,

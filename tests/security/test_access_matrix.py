@@ -35,14 +35,10 @@ from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller, AdminOperation
 from microos._admin.web.endpoint import HttpCaller
 from microos._base.encoding.codec import encode
-from microos._base.security.access import (
-    ADMIN,
-    ADMIN_READ,
-    PLATFORM_SCOPES,
-    Identity,
-    on_behalf_of,
-)
+from microos._base.security.actors import on_behalf_of
+from microos._base.security.authentication import Identity
 from microos._base.security.policy import Rule
+from microos._base.security.scopes import ADMIN, ADMIN_READ, PLATFORM_SCOPES
 from microos._base.telemetry.span import Span
 from microos.errors import ConflictError, MicroosError, RejectedError, UnauthorizedError
 from microos.log._recent import recent

@@ -13,7 +13,8 @@ import microos
 from microos import Node, Service
 from microos._admin.operations import operations
 from microos._admin.web.endpoint import HttpCaller
-from microos._base.security.access import ADMIN, Actor, actor, on_behalf_of
+from microos._base.security.actors import Actor, actor, on_behalf_of
+from microos._base.security.scopes import ADMIN
 from microos._base.types import parse_address
 from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.net.handshake import HandshakeConnection, UseLink, exchange_hellos, link_frame

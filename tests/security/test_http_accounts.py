@@ -9,7 +9,9 @@ from contextlib import AbstractContextManager
 import pytest
 
 from microos import Node, Service
-from microos._base.security.access import ADMIN, Actor, ActorKind, Identity, on_behalf_of
+from microos._base.security.actors import Actor, ActorKind, on_behalf_of
+from microos._base.security.authentication import Identity
+from microos._base.security.scopes import ADMIN
 from microos.errors import RejectedError
 from tests.support.access import denied, new_identity
 from tests.support.scenarios.auth import CHALLENGE, REDIRECT, SETTINGS, WEB

@@ -14,7 +14,7 @@ import trio
 import microos
 from microos import testing
 from microos._base.encoding.codec import encode
-from microos._base.security.access import TokenRecipient
+from microos._base.security.authentication import TokenRecipient
 from microos._node.internals import features_of
 from microos._peering.messages import (
     MEDIA_TYPE,

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from microos._admin.operations import operations
 from microos._admin.web.endpoint import HttpCaller
 from microos._base import limits
-from microos._base.security.access import ADMIN, ADMIN_READ
+from microos._base.security.scopes import ADMIN, ADMIN_READ
 from microos.discovery._registration import Registration, validate
 from microos.errors import LimitError, UnauthorizedError
 from microos.settings import DiscoverySettings

@@ -13,7 +13,7 @@ import pytest
 import microos
 from microos._base import limits
 from microos._base.encoding.codec import encode
-from microos._base.security.access import AuditContext
+from microos._base.security.audit import AuditContext
 from microos._base.security.policy import Rule
 from microos._base.types import BootId, Index, NodeId, SessionId, Term, pack_position
 from microos._kernel.ownership.state_machine import OwnershipStateMachine

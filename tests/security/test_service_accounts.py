@@ -12,7 +12,9 @@ from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._admin.web.endpoint import HttpCaller
 from microos._base import limits
-from microos._base.security.access import ADMIN, SIGN_UP, Actor, Identity, acting_as, actor
+from microos._base.security.actors import Actor, acting_as, actor
+from microos._base.security.authentication import Identity
+from microos._base.security.scopes import ADMIN, SIGN_UP
 from microos.auth._messages import AuthStateChanged
 from microos.errors import ConflictError, LimitError
 from microos.service import Service

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from microos._base.security.access import acting_as
+from microos._base.security.actors import acting_as
 from microos._base.security.keyring import Keyring, format_key
 from microos._base.telemetry.log_record import record_of
 from microos._kernel.consensus.log import ReplicatedLog

@@ -8,7 +8,7 @@ from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._base.encoding.codec import encode_in_order
 from microos._base.encoding.jsonable import to_jsonable
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.timing.clock import Clock, SystemClock
 from microos.rpc import messages as rpc
 

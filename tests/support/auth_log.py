@@ -3,7 +3,7 @@
 import msgspec
 
 from microos._base.encoding.codec import encode
-from microos._base.security.access import AuditContext
+from microos._base.security.audit import AuditContext
 from microos._base.types import Index, SessionId, Term
 from microos.auth._messages import (
     AuthCommand,

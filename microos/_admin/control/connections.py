@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from microos._base import limits
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.timing.clock import Clock
 from microos._kernel.net import network
 from microos._kernel.observability.statistics import QueueStatistics

@@ -27,7 +27,7 @@ from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller, AdminOperation, Arguments
 from microos._base import limits
 from microos._base.encoding.jsonable import to_jsonable
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.timing.clock import Clock
 from microos._kernel.net import network
 from microos._kernel.net.wire import Channel, FrameReader

@@ -14,7 +14,9 @@ from microos._admin.output import Acknowledged, Output, local_time, project, tab
 from microos._admin.parameters import HIDDEN, CliSyntax, Ttl
 from microos._admin.registry import GROUPS, Arguments, operation
 from microos._base import limits
-from microos._base.security.access import ADMIN, Actor, Identity, actor
+from microos._base.security.actors import Actor, actor
+from microos._base.security.authentication import Identity
+from microos._base.security.scopes import ADMIN
 
 if TYPE_CHECKING:
     from microos._node.node import Node

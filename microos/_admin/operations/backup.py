@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from microos._admin.parameters import HIDDEN
 from microos._admin.registry import AdminCaller, operation
 from microos._base import limits
-from microos._base.security.access import ADMIN, actor, on_behalf_of
+from microos._base.security.actors import actor, on_behalf_of
+from microos._base.security.scopes import ADMIN
 from microos._node.internals import features_of
 from microos.errors import IncompleteBackupError, LimitError
 

@@ -13,7 +13,7 @@ from microos._admin.operations.service_statistics import checked_schema, signatu
 from microos._admin.parameters import EndpointName
 from microos._admin.registry import AdminCaller, http_operation
 from microos._base import limits
-from microos._base.security.access import current_identity
+from microos._base.security.actors import current_identity
 from microos._node.internals import features_of
 from microos.errors import RejectedError, UncertainError
 

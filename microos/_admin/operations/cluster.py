@@ -12,7 +12,7 @@ import microos.router
 from microos._admin.console_logins import console_of
 from microos._admin.output import Output, TextTable, project, properties, table
 from microos._admin.registry import AdminCaller, Arguments, operation
-from microos._base.security.access import ADMIN_READ
+from microos._base.security.scopes import ADMIN_READ
 from microos._base.types import is_loopback, parse_address
 from microos._kernel.observability.statistics import NodeStatistics
 from microos._node.internals import features_of

@@ -24,7 +24,7 @@ from microos._admin.registry import GROUPS, AdminCaller, Arguments, operation
 from microos._base import limits
 from microos._base.encoding.jsonable import to_jsonable
 from microos._base.failures.excerpts import quoted
-from microos._base.security.access import ADMIN
+from microos._base.security.scopes import ADMIN
 from microos._node.internals import features_of
 from microos.config._paths import BUILT_IN, DEFAULT
 from microos.errors import MicroosError, RejectedError

@@ -25,7 +25,8 @@ from microos._admin.cluster_view import (
 )
 from microos._admin.registry import AdminCaller, http_operation
 from microos._base.limits import RING_SLOTS
-from microos._base.security.access import ADMIN, OWNER_NAME, actor, current_identity
+from microos._base.security.actors import OWNER_NAME, actor, current_identity
+from microos._base.security.scopes import ADMIN
 from microos._base.version import microos_version
 from microos._node.internals import features_of
 from microos.monitor._findings import Finding, FindingLink

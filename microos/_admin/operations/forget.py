@@ -7,7 +7,7 @@ from msgspec import Struct
 from microos._admin.output import Acknowledged, Output
 from microos._admin.parameters import MemberName, ServiceName
 from microos._admin.registry import GROUPS, Arguments, operation
-from microos._base.security.access import ADMIN
+from microos._base.security.scopes import ADMIN
 from microos._node.internals import features_of
 from microos.errors import RejectedError
 

@@ -11,7 +11,7 @@ from microos._admin.output import StderrNotice, json_text, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._base import limits
-from microos._base.security.access import ADMIN
+from microos._base.security.scopes import ADMIN
 from microos._node.internals import features_of
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from microos._admin.output import Output, StderrNotice, if_empty, table
 from microos._admin.parameters import CliSyntax, file_contents, key_in_file
 from microos._admin.registry import GROUPS, Arguments, operation
 from microos._base import limits
-from microos._base.security.access import ADMIN, EXPORT_PREFIX, EXPORT_SERVICE, EXPORT_TOPIC
+from microos._base.security.scopes import ADMIN, EXPORT_PREFIX, EXPORT_SERVICE, EXPORT_TOPIC
 from microos._node.internals import features_of
 from microos._peering.status import PeeringAdded, PeeringStatus
 from microos.errors import ConflictError, RejectedError

@@ -11,7 +11,6 @@ from microos._admin.operations.accounts import AccountSummary, list_accounts
 from microos._admin.output import Output, TextTable, missing_notice, project, table, time_cell
 from microos._admin.parameters import AuditLimit, CliSyntax, UnixTime
 from microos._admin.registry import DECLARED, GROUPS, Arguments, http_operation, operation
-from microos._base.security.access import ADMIN, ADMIN_READ, command_scope
 from microos._base.security.policy import (
     ANY_ACCOUNT,
     ANYONE,
@@ -20,6 +19,7 @@ from microos._base.security.policy import (
     EnforcementMode,
     check_resource,
 )
+from microos._base.security.scopes import ADMIN, ADMIN_READ, command_scope
 from microos._node.internals import features_of
 from microos.errors import ConflictError
 

@@ -9,7 +9,7 @@ from msgspec import Struct
 from microos._admin.output import if_empty
 from microos._admin.parameters import CliSyntax, ServiceName, Ttl, key_in_file
 from microos._admin.registry import Arguments, operation
-from microos._base.security.access import REGISTER_PREFIX
+from microos._base.security.scopes import REGISTER_PREFIX
 from microos._node.internals import features_of
 from microos.discovery._registration import HttpSubscription, Registration, parse_address
 

@@ -29,7 +29,8 @@ from microos._admin.operations.dashboard import (
 )
 from microos._admin.output import project
 from microos._admin.registry import AdminCaller, http_operation
-from microos._base.security.access import EXPORT_SERVICE, EXPORT_TOPIC, PEERING_CALLER
+from microos._base.security.authentication import PEERING_CALLER
+from microos._base.security.scopes import EXPORT_SERVICE, EXPORT_TOPIC
 from microos._node.internals import features_of
 from microos.errors import MicroosError, RejectedError
 

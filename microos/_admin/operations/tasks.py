@@ -23,7 +23,7 @@ from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operati
 from microos._base import limits
 from microos._base.encoding.jsonable import to_jsonable
 from microos._base.failures.exceptions import MultiStepChange
-from microos._base.security.access import current_identity
+from microos._base.security.actors import current_identity
 from microos._node.internals import features_of
 from microos.errors import ConflictError, LimitError, OverloadedError, RejectedError, UncertainError
 from microos.task._records.summary import ScheduleStatus, TaskCounts, TasksChangedInBulk

@@ -46,7 +46,8 @@ from microos._base.encoding.codec import DECODE_ERRORS
 from microos._base.encoding.json_text import RepeatedKeyError, decode_json, describe_repeated_key
 from microos._base.limits import MIB
 from microos._base.python.extras import missing_extra
-from microos._base.security.access import OWNER_NAME, Actor, ActorKind, Identity, on_behalf_of
+from microos._base.security.actors import OWNER_NAME, Actor, ActorKind, on_behalf_of
+from microos._base.security.authentication import Identity
 from microos._base.telemetry.log_record import log_event
 from microos._base.values import EncodedValue
 from microos._kernel.execution.portal.front_ends import front_ends_of

@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 from microos._admin.console_logins import SESSION_PREFIX, console_of
 from microos._admin.web.responses import RawResponse, json_response
 from microos._base.addresses.networks import client_of, parse_ip
-from microos._base.security.access import Identity
+from microos._base.security.authentication import Identity
 from microos._base.security.web_request import RequestSender, peer_of
 from microos._base.telemetry.log_record import LogRecord, log_event
 from microos._base.types import parse_address

@@ -9,10 +9,12 @@ from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from heapq import merge
 from itertools import islice
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import astuple
 
+from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos.errors import RemoteProtocolError
 
@@ -47,6 +49,25 @@ class AuditRecord(msgspec.Struct, frozen=True, gc=False):
     """The namespace of a config document; empty for other targets."""
     version: int = 0
     """The resulting version of a config document; 0 for other targets."""
+
+
+Text = Annotated[str, msgspec.Meta(max_length=limits.ACCOUNT_STRING_LENGTH)]
+Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 62) - 1)]
+
+
+class AuditContext(msgspec.Struct, frozen=True, array_like=True):
+    """The time, author and originating node of a change, for the audit log."""
+
+    time: Number
+    """Unix time in milliseconds, according to the submitting node."""
+    by: Text
+    """The account that made the change, or the service if application code made it."""
+    node: Text
+    """The name of the submitting node."""
+
+    def record(self, revision: int, action: str, target: str, details: str) -> AuditRecord:
+        """Build the audit record for a change made in this context."""
+        return AuditRecord(self.time / 1000, self.by, self.node, action, target, details, revision)
 
 
 class _HashedRecord(AuditRecord, frozen=True, gc=False, array_like=True):

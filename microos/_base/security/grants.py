@@ -11,7 +11,7 @@ import re
 from typing import NamedTuple
 
 from microos._base.failures.excerpts import quoted
-from microos._base.security.access import SCOPE, check_scope_name
+from microos._base.security.scopes import SCOPE, check_scope_name
 
 
 class ScopeGrant(NamedTuple):

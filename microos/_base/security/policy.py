@@ -1,4 +1,4 @@
-"""Authorization rules and their evaluation, on which the `Authorizer` (`access.py`) is built.
+"""Authorization rules and their evaluation, on which the `Authorizer` (`authorizer.py`) is built.
 
 Everything that a rule can allow or deny is named by a *resource*:
 
@@ -46,6 +46,12 @@ OPERATIONS = tuple(
 
 COMMAND = "microos."
 """The resource prefix of admin operations."""
+
+RESERVED_PREFIXES = ("microos.", "microos:")
+"""The prefixes of microos's internal data. Its config documents are named `microos:NAME`."""
+
+CELERY_PREFIX = "celery."
+"""The prefix of the task functions and the buckets of the bridge for Celery."""
 
 ANYONE = ""
 """The scope of a rule that applies to anyone, including unauthenticated callers."""

@@ -5,14 +5,9 @@ Threads: node only.
 
 from contextlib import AbstractContextManager
 
-from microos._base.security.access import (
-    POLICY_LOAD_TIMEOUT,
-    Actor,
-    ActorKind,
-    Authorizer,
-    TokenRecipient,
-    on_behalf_of,
-)
+from microos._base.security.actors import Actor, ActorKind, on_behalf_of
+from microos._base.security.authentication import TokenRecipient
+from microos._base.security.authorizer import POLICY_LOAD_TIMEOUT, Authorizer
 from microos._kernel.calls.incoming import Handler, IncomingCall
 from microos._kernel.execution.scopes import CancelScopes
 from microos.rpc.messages import COMMAND, CONSOLE, HandlerResponse

@@ -17,7 +17,8 @@ import msgspec
 import trio
 
 from microos._base.encoding.codec import Decoder
-from microos._base.security.access import Authorizer, actor, on_behalf_of
+from microos._base.security.actors import actor, on_behalf_of
+from microos._base.security.authorizer import Authorizer
 from microos._base.timing.clock import Clock
 from microos._kernel.calls.access_control import AccessControl
 from microos._kernel.calls.driver import CallDriver

@@ -32,7 +32,7 @@ from microos._base import limits
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.concurrency.task_pool import TaskPool
 from microos._base.ordered_set import OrderedSet
-from microos._base.security.access import actor
+from microos._base.security.actors import actor
 from microos._base.timing.alarm import Alarm
 from microos._base.types import BootId, NodeId
 from microos._kernel.calls import streams as items

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from microos._base.security.access import actor
+from microos._base.security.actors import actor
 from microos._kernel.calls.streams import ItemReceiver, ItemSender
 from microos._kernel.execution.scheduler import Waiter
 from microos.errors import MicroosError

@@ -1,7 +1,7 @@
 """Records the requests that a node has denied, for its log and for `microos policy denials`."""
 
 from microos._base import limits
-from microos._base.security.access import AccessDenied
+from microos._base.security.denials import AccessDenied
 from microos._kernel.local.runtime import Runtime
 from microos._kernel.observability.telemetry import NodeTelemetry
 

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from microos._base import limits
 from microos._base.encoding.codec import Decoder
 from microos._base.encoding.hashing import xxh3
-from microos._base.security.access import CELERY_PREFIX, RESERVED_PREFIXES
+from microos._base.security.policy import CELERY_PREFIX, RESERVED_PREFIXES
 from microos._base.telemetry.log_record import log_event
 from microos._kernel.writes.batches import in_batches
 from microos.db._outbox.owners import OutboxOwnership

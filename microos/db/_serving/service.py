@@ -27,7 +27,8 @@ import msgspec
 from msgspec.structs import replace
 
 from microos._base import limits
-from microos._base.security.access import ADMIN_READ, actor
+from microos._base.security.actors import actor
+from microos._base.security.scopes import ADMIN_READ
 from microos._kernel.kernel import Kernel
 from microos._kernel.observability.statistics import QueueStatistics
 from microos.config._config import Config

@@ -21,7 +21,7 @@ import msgspec
 
 from microos._base import limits
 from microos._base.encoding.hashing import xxh3
-from microos._base.security.access import RESERVED_PREFIXES
+from microos._base.security.policy import RESERVED_PREFIXES
 from microos._base.timing.backoff import Backoff
 from microos._base.types import Version
 from microos._kernel.calls.data_path import DataPath

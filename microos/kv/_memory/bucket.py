@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, cast
 
 from microos._base import limits
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.types import Version
 from microos._kernel.execution.handle import Executor, checkpoint, in_caller, run_inline
 from microos.errors import MicroosError, RejectedError, UncertainError

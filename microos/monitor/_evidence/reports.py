@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from microos._base.encoding.codec import Decoder, encode
-from microos._base.security.access import AccessDenied
+from microos._base.security.denials import AccessDenied
 from microos._base.telemetry import process_metrics as process
 from microos._base.version import microos_version
 from microos._kernel.calls.broadcast import ClusterQuery

@@ -26,7 +26,8 @@ import msgspec
 
 from microos._base.concurrency import shared_state
 from microos._base.failures.exceptions import is_overload, is_raised_as
-from microos._base.security.access import Authorizer, actor, current_identity
+from microos._base.security.actors import actor, current_identity
+from microos._base.security.authorizer import Authorizer
 from microos._base.telemetry.durations import SpanDurations, is_mismatch
 from microos._base.telemetry.log_record import safe_str
 from microos._base.telemetry.span import CANCELLED

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from microos._base.encoding.codec import Decoder, encode
-from microos._base.security.access import CELERY_PREFIX
+from microos._base.security.policy import CELERY_PREFIX
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.execution.handle import Handle
 from microos._kernel.writes.batches import in_batches

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from microos._base.concurrency import shared_state
 from microos._base.encoding.codec import encode
-from microos._base.security.access import acting_as
+from microos._base.security.actors import acting_as
 from microos._base.timing.backoff import Backoff
 from microos._kernel.kernel import Kernel
 from microos._kernel.writes.batches import in_batches

@@ -8,7 +8,7 @@ import json
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from microos._base.security.access import CELERY_PREFIX
+from microos._base.security.policy import CELERY_PREFIX
 from microos._base.values.secrets import MASK, without_marker
 from microos.task._records.record import WAITING, TaskRecord
 from microos.task._records.untyped import arguments_by_name

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.security.access import Text
+from microos._base.security.audit import Text
 from microos._kernel.consensus.retention import ClockReading
 from microos.discovery._eligibility import Standing
 from microos.task._records.record import (

@@ -15,7 +15,7 @@ from microos._admin.control.connections import ControlConnections
 from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._base.encoding.hashing import label_hash
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.security.keyring import Keyring
 from microos._base.security.user_credential import UserCredential
 from microos._base.timing.clock import SystemClock

@@ -7,17 +7,11 @@ import trio
 
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
-from microos._base.security.access import (
-    ADMIN,
-    PLATFORM_SCOPES,
-    Actor,
-    Authorizer,
-    Identity,
-    check_scope_name,
-    command_scope,
-    on_behalf_of,
-)
+from microos._base.security.actors import Actor, on_behalf_of
+from microos._base.security.authentication import Identity
+from microos._base.security.authorizer import Authorizer
 from microos._base.security.policy import Rule
+from microos._base.security.scopes import ADMIN, PLATFORM_SCOPES, check_scope_name, command_scope
 from microos._base.timing.clock import SystemClock
 from microos.errors import NoQuorumError, UnauthorizedError
 from microos.router._routes import NAMESPACE

@@ -15,7 +15,8 @@ from joserfc.jwk import ECKey, OctKey, RSAKey
 import microos
 from microos import blocking
 from microos._base import limits
-from microos._base.security.access import Identity, acting_as
+from microos._base.security.actors import acting_as
+from microos._base.security.authentication import Identity
 from microos.auth import _oidc as oidc
 from microos.auth import _oidc_discovery as discovery
 from microos.auth._oidc_claims import ClaimMapper

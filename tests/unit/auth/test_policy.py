@@ -6,17 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos._base.security.access import (
-    ADMIN,
-    AccessDenied,
-    Actor,
-    Authorizer,
-    Identity,
-    acting_as,
-    actor,
-    on_behalf_of,
-)
+from microos._base.security.actors import Actor, acting_as, actor, on_behalf_of
+from microos._base.security.authentication import Identity
+from microos._base.security.authorizer import Authorizer
+from microos._base.security.denials import AccessDenied
 from microos._base.security.policy import ANY_ACCOUNT, ANYONE, CompiledPolicy, EnforcementMode, Rule
+from microos._base.security.scopes import ADMIN
 from microos.errors import UnauthorizedError
 
 ANN = Identity("ann", frozenset({"read", "write"}))

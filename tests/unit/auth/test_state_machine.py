@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from microos._base import limits
-from microos._base.security.access import AuditContext
+from microos._base.security.audit import AuditContext
 from microos._base.security.policy import Rule
 from microos.auth._messages import (
     AddRule,

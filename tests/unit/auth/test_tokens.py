@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from microos._base.security.access import AuditContext
+from microos._base.security.audit import AuditContext
 from microos.auth._messages import AddSigningKey, StoredAccount
 from microos.auth._state_machine import REVOCATION_RETENTION
 from microos.auth._tokens import _jwk, key_set, new_key

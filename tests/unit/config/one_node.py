@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import trio
 
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.security.keyring import Keyring
 from microos._base.timing.clock import SystemClock
 from microos._base.types import Index, SessionId, Term

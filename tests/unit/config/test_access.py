@@ -4,7 +4,7 @@ from unittest.mock import MagicMock, call
 
 import pytest
 
-from microos._base.security.access import ADMIN
+from microos._base.security.scopes import ADMIN
 from microos.config._access import require_write
 
 

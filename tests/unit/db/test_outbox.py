@@ -35,7 +35,8 @@ import microos
 import microos.aio
 from microos._base import limits
 from microos._base.process import test_runs
-from microos._base.security.access import Actor, Identity, on_behalf_of
+from microos._base.security.actors import Actor, on_behalf_of
+from microos._base.security.authentication import Identity
 from microos._kernel.observability import engines
 from microos.db import copy_database, outbox_table
 from microos.db._backends.sql_connections import SQLConnections

@@ -10,7 +10,8 @@ from pydantic import BaseModel, SecretStr
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
-from microos._base.security.access import Authorizer, Identity
+from microos._base.security.authentication import Identity
+from microos._base.security.authorizer import Authorizer
 from microos._base.telemetry.log_record import LogRecord
 from microos._base.timing.clock import SystemClock
 from microos._endpoints.protection import (

@@ -24,7 +24,8 @@ import microos
 import microos.trace
 from microos import blocking
 from microos._base.limits import KEY_SIZE
-from microos._base.security.access import Identity, acting_as
+from microos._base.security.actors import acting_as
+from microos._base.security.authentication import Identity
 from microos._base.security.keyring import format_key
 from microos.auth import current_identity
 from microos.http._authentication import (

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from microos._base.security.access import Actor, on_behalf_of
+from microos._base.security.actors import Actor, on_behalf_of
 from microos._node.node import Node
 from microos.errors import UnauthorizedError
 from microos.kv import Bucket

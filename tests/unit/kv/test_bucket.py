@@ -20,7 +20,7 @@ import trio
 import trio.testing
 
 from microos._base import limits
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.timing.clock import SystemClock
 from microos._base.types import Version
 from microos._kernel.execution.scheduler import TrioScheduler

@@ -8,7 +8,7 @@ import msgspec
 import trio
 
 from microos._base.encoding.codec import encode
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.telemetry.metric_registry import Registry
 from microos._base.timing.clock import SystemClock
 from microos._base.types import Address, BootId, Incarnation, NodeId

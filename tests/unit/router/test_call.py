@@ -9,7 +9,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from microos._base.security.access import Identity, acting_as
+from microos._base.security.actors import acting_as
+from microos._base.security.authentication import Identity
 from microos._kernel.execution.handle import HandlerDeadline, current_deadline
 from microos.errors import (
     CircuitOpenError,

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from microos import Node
-from microos._base.security.access import Actor, Identity, on_behalf_of
+from microos._base.security.actors import Actor, on_behalf_of
+from microos._base.security.authentication import Identity
 from microos._base.types import Index
 from microos.errors import LeaseLostError, UnauthorizedError
 from microos.raft.composite import StateMachineRestored

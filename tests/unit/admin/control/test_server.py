@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from microos._admin.control.frames import CONNECTION_ID, HEARTBEAT_TIMEOUT, pack_message
 from microos._admin.control.server import IDLE_TIMEOUT, REQUESTS_MAX
 from microos._base import limits
-from microos._base.security.access import Identity
+from microos._base.security.authentication import Identity
 from microos._kernel.net import wire
 from microos.config._config import ConfigItem
 from microos.errors import ShutdownError, UnavailableError

@@ -11,7 +11,7 @@ from fastapi import FastAPI
 from starlette.types import ASGIApp, Message, Scope
 
 from microos._admin.web.endpoint import OperationEndpoint, bindings
-from microos._base.security.access import Identity
+from microos._base.security.authentication import Identity
 from microos.http import create_app
 
 TOKEN = "7c1d" * 16

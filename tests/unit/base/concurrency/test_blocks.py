@@ -7,7 +7,7 @@ from contextvars import Context
 import pytest
 
 import microos
-from microos._base.security.access import acts_for_itself
+from microos._base.security.actors import acts_for_itself
 from microos.auth import Identity, acting_as, current_identity
 
 

@@ -15,7 +15,8 @@ import trio
 import microos
 from microos import blocking
 from microos._base import limits
-from microos._base.security.access import Actor, Identity, on_behalf_of
+from microos._base.security.actors import Actor, on_behalf_of
+from microos._base.security.authentication import Identity
 from microos.errors import (
     ConflictError,
     LimitError,

@@ -5,7 +5,7 @@ from typing import Any, cast
 import pytest
 
 from microos._base.encoding.codec import encode
-from microos._base.security.access import Authorizer
+from microos._base.security.authorizer import Authorizer
 from microos._base.types import Address, BootId, Incarnation, NodeId, Revision
 from microos._kernel.consensus.log import ReplicatedLog
 from microos._kernel.ownership.state_machine import NUMBER

@@ -5,403 +5,53 @@
     the cluster's rules ───────────┘
 
 `policy.py` describes the resources that rules name, and the order in which they are evaluated.
+`actors.py` says on whose behalf the current code runs.
 
 Buckets, documents, locks and topics whose names start with `microos.` or `microos:` are internal.
 Rules don't apply to them, so an admin operation changes them only for an administrator.
 
-A callee sees the token of every call that it receives, so a service's own token is *bound* to the
-calling node. Only a request that arrives on that node's connection can present such a token.
-
 Threads: any. Only the node's thread changes the policy, and it replaces each part in one step.
 """
 
-import re
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar, Token
-from typing import Annotated, Any, Literal, NamedTuple, NoReturn
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager
+from typing import Any, NoReturn
 
 import msgspec
 
 from microos._base import limits
-from microos._base.concurrency.blocks import restore
-from microos._base.failures.excerpts import quoted
 from microos._base.ordered_set import OrderedSet
-from microos._base.python.fields import closest_name
-from microos._base.security.audit import AuditRecord
-from microos._base.security.policy import COMMAND, CompiledPolicy, EnforcementMode, Rule
-from microos.errors import MicroosError, UnauthorizedError
-
-ADMIN = "microos:admin"
-"""The scope that grants every admin operation."""
-
-ADMIN_READ = "microos:admin:read"
-"""The scope that grants every read-only admin operation."""
-
-SIGN_UP = "microos:account:signup"
-"""The scope that grants creating users, with no more than the creator's own application scopes."""
-
-REGISTER_PREFIX = "microos:register:"
-"""Followed by a service's name, the scope that grants registering instances of that service."""
-
-EXPORT_PREFIX = "microos:export:"
-"""An account with such a scope belongs to another cluster, and can only use what is exported."""
-
-EXPORT_SERVICE = EXPORT_PREFIX + "service:"
-EXPORT_TOPIC = EXPORT_PREFIX + "topic:"
-"""These are followed by a service's name and by a topic pattern."""
-
-PEERING_TOKEN_PREFIX = "peering:"
-"""The start of a peering token, which is `peering:NODE_ID:ACCOUNT` (`auth/_peers.py`)."""
-
-PEERING_CALLER = "peering "
-"""Followed by its account's name, this is how another cluster is named as a caller."""
-
-PLATFORM_SCOPES = (
-    ADMIN,
-    ADMIN_READ,
-    SIGN_UP,
-    *(
-        f"microos:{area}:{permission}"
-        for area in (
-            "config",
-            "db",
-            "event",
-            "kv",
-            "lock",
-            "log",
-            "node",
-            "ring",
-            "route",
-            "service",
-            "task",
-        )
-        for permission in ("read", "write")
-    ),
-    *(f"microos:{area}:read" for area in ("account", "metrics", "policy", "token", "trace")),
-    "microos:monitor:write",
+from microos._base.security.actors import (
+    OWNER_NAME,
+    Actor,
+    actor,
+    acts_for_itself,
+    current_identity,
+    on_behalf_of,
 )
-"""The scopes that microos itself checks. Their prefix is reserved; all others are yours."""
-
-SCOPE = re.compile(r"[!#-\[\]-~]{1,200}")
-"""The syntax of a scope token (RFC 6749, §3.3), with a length limit."""
-
-EXTERNAL_PREFIX = "oidc:"
-"""The prefix of names that an external provider vouches for. No account name has a colon."""
+from microos._base.security.authentication import (
+    PEERING_TOKEN_PREFIX,
+    Identity,
+    TokenAuthority,
+    TokenRecipient,
+)
+from microos._base.security.denials import AccessDenied, DeniedRequest
+from microos._base.security.policy import (
+    CELERY_PREFIX,
+    COMMAND,
+    RESERVED_PREFIXES,
+    CompiledPolicy,
+    EnforcementMode,
+    Rule,
+)
+from microos._base.security.scopes import ADMIN, ADMIN_READ, EXPORT_SERVICE, grants_operation
+from microos.errors import MicroosError, UnauthorizedError
 
 POLICY_LOAD_TIMEOUT = 5.0
 """Seconds that a call or admin operation waits for a new node to load the policy."""
 
-LEEWAY = 30.0
-"""Seconds for which an expired token is still accepted, to allow for clock skew."""
-
-
-Text = Annotated[str, msgspec.Meta(max_length=limits.ACCOUNT_STRING_LENGTH)]
-Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 62) - 1)]
-
-
-class Identity(msgspec.Struct, frozen=True):
-    """An authenticated account, as established by a valid token.
-
-    `node.auth.verify` returns an identity, and a handler can obtain its caller's identity from
-    `microos.auth.current_identity()`. The `repr` omits the token, so identities are safe to log.
-
-    Example:
-        >>> identity = microos.auth.Identity("ann", frozenset({"orders:read"}))
-        >>> identity
-        <Identity ann: orders:read>
-        >>> "orders:write" in identity.scopes
-        False
-    """
-
-    name: str
-    """The account name, or `oidc:SUBJECT` for a user or client of the external provider."""
-    scopes: frozenset[str]
-    """The scopes that the token grants."""
-    client: str = ""
-    """The account name of the client application that the user logged in through.
-
-    For a service account, this is the service's own name.
-    """
-    audience: frozenset[str] = frozenset()
-    """The services that the token may be sent to. If empty, it is valid throughout the cluster."""
-    expires: float = float("inf")
-    """When the token expires, in Unix time."""
-    metadata: Mapping[str, str] = {}
-    """The account's metadata."""
-    token: str = ""
-    """The raw token. Unless it has a `holder`, a handler's own calls forward it."""
-    held: frozenset[str] = frozenset()
-    """All of the account's scopes, including those that this token doesn't grant.
-
-    Deny rules match against this set, so that an account can't evade a rule by requesting a token
-    with fewer scopes.
-    """
-    holder: str = ""
-    """The ID of the only node that can use the token, or an empty string if any bearer can."""
-    is_service: bool = False
-    """Whether the holder is calling with a service's account, rather than with a user's."""
-    cluster: str = ""
-    """The label and ID of the cluster that verified the token. No other cluster is sent it."""
-
-    def __repr__(self) -> str:
-        return f"<Identity {self.name}: {' '.join(sorted(self.scopes)) or 'no scopes'}>"
-
-
-class AuditContext(msgspec.Struct, frozen=True, array_like=True):
-    """The time, author and originating node of a change, for the audit log."""
-
-    time: Number
-    """Unix time in milliseconds, according to the submitting node."""
-    by: Text
-    """The account that made the change, or the service if application code made it."""
-    node: Text
-    """The name of the submitting node."""
-
-    def record(self, revision: int, action: str, target: str, details: str) -> AuditRecord:
-        """Build the audit record for a change made in this context."""
-        return AuditRecord(self.time / 1000, self.by, self.node, action, target, details, revision)
-
-
-class AccessDenied(msgspec.Struct, frozen=True):
-    """A request was denied, or would have been if the policy were enforced."""
-
-    _logged_as = ("warning", "denied")
-
-    resource: str
-    """The endpoint or data resource that was requested."""
-    account: str
-    """The caller's account, or an empty string if it is unauthenticated."""
-    source: str
-    """The name of the calling service or node."""
-    reason: str
-    """Why the policy denies the request."""
-    enforced: bool
-    """Whether the request was actually denied, rather than only counted."""
-
-
-def check_scope_name(scope: str) -> None:
-    """Raise `ValueError` if `scope` has the reserved prefix but isn't one of the platform's."""
-    if re.fullmatch(rf"({REGISTER_PREFIX}|{EXPORT_SERVICE})\w[\w.:-]*|{EXPORT_TOPIC}.+", scope):
-        return
-    if scope.lower().startswith("microos:") and scope not in PLATFORM_SCOPES:
-        closest = closest_name(scope.lower(), PLATFORM_SCOPES, cutoff=0.0)
-        raise ValueError(
-            f"unknown scope {quoted(scope)}; "
-            f"did you mean {closest!r}? The prefix microos: is reserved "
-            f"for these scopes: {', '.join(PLATFORM_SCOPES)}, {REGISTER_PREFIX}SERVICE"
-        )
-
-
-def command_scope(needed: str, scopes: Collection[str]) -> str:
-    """Return the scope in `scopes` that grants an admin operation, or `needed` if none does.
-
-    Args:
-        needed: The operation's own scope, such as `microos:config:write`.
-    """
-    is_admin_read = needed.startswith("microos:") and needed.endswith(":read")
-    if needed.startswith(REGISTER_PREFIX):
-        is_admin_read = False  # A service may be named `read`.
-    general = (ADMIN, ADMIN_READ) if is_admin_read else (ADMIN,)
-    return next((scope for scope in (needed, *general) if scope in scopes), needed)
-
-
-def _grants_operation(scopes: Collection[str], needed: str) -> bool:
-    """Return whether `scopes` has an admin operation's own scope, or a more general one."""
-    return command_scope(needed, scopes) in scopes
-
 
 _POLICY_EDITS = ("policy.add", "policy.list", "policy.mode", "policy.remove")
-
-RESERVED_PREFIXES = ("microos.", "microos:")
-"""The prefixes of microos's internal data. Its config documents are named `microos:NAME`."""
-
-CELERY_PREFIX = "celery."
-"""The prefix of the task functions and the buckets of the bridge for Celery."""
-
-
-ActorKind = Literal["command", "http", "console", "owner", "application", "exempt"]
-"""Determines when a caller needs an admin operation's scope.
-
-| Kind | Caller | Needs the scope |
-|---|---|---|
-| `command` | a client of the control socket | in `enforce` mode |
-| `http` | an account that uses the HTTP API | always |
-| `console` | the holder of the node's HTTP token | has every read scope, and no other |
-| `owner` | a console session that began on the control socket | in `enforce` mode |
-| `application` | a process | in `enforce` mode, if it runs a service or has an account |
-| `exempt` | microos, after checking some other credential | never |
-"""
-
-OWNER_NAME = "(owner)"
-"""How audit records name the owner's console session, in a form that no account can have."""
-
-
-class Actor(msgspec.Struct, frozen=True):
-    """The caller on whose behalf an admin operation or another node's request runs."""
-
-    identity: Identity | None
-    """None if the caller didn't present a valid token."""
-    source: str = ""
-    """The calling service. Admin operations have none."""
-    token_error: str = ""
-    """Why the token is invalid, if one was sent."""
-    kind: ActorKind = "command"
-
-    @property
-    def always_needs_scope(self) -> bool:
-        """Whether admin operations require their scope of this caller in every policy mode."""
-        return self.kind in ("http", "console")
-
-    @property
-    def is_command(self) -> bool:
-        """Whether this is the caller of an admin operation, rather than an application."""
-        return self.kind != "application"
-
-
-class acting_as:
-    """A context manager that makes calls on behalf of an account, by attaching its token to them.
-
-    The identity applies only until the `with` block exits, even in tasks and threads that were
-    started inside the block and are still running. Any calls that they make afterward carry no
-    token, so that work triggered by a user never gains this service's privileges. To keep using the
-    identity, such a task can enter its own `acting_as` block.
-
-    Args:
-        identity: An identity from `node.auth.verify`. If None, calls carry this service's own
-            token.
-
-    Raises:
-        RuntimeError: If the same object is entered a second time.
-
-    Example:
-        >>> ann = microos.auth.Identity("ann", frozenset({"orders:read"}))
-        >>> with microos.auth.acting_as(ann):
-        ...     print(microos.auth.current_identity())
-        <Identity ann: orders:read>
-        >>> print(microos.auth.current_identity())
-        None
-    """
-
-    __slots__ = ("_identity", "_is_entered", "_is_own", "_outer", "_token")
-
-    def __init__(self, identity: Identity | None) -> None:
-        self._identity = identity
-        self._is_own = identity is None
-        self._is_entered = False
-        self._outer: acting_as | None = None
-        self._token: Token[acting_as | None] | None = None
-
-    def __enter__(self) -> None:
-        if self._is_entered:
-            raise RuntimeError(
-                "an acting_as() context manager cannot be reused; call acting_as(identity) again "
-                "for each `with` block"
-            )
-        # Store this object in the context variable rather than the identity itself, so that
-        # `end_acting` also takes effect in copied contexts.
-        self._is_entered = True
-        self._outer = _acting.get()
-        self._token = _acting.set(self)
-
-    def __exit__(self, kind: object, *_: object) -> None:
-        end_acting(self)
-        token, self._token = self._token, None
-        if token is not None and restore(_acting, token, self, kind):
-            self._outer = None
-        elif self._outer is not None and self._outer._token is None:
-            self._outer = self._outer._outer  # It has ended, and a loop would chain them endlessly.
-
-
-def end_acting(block: acting_as) -> None:
-    """Clear a block's identity in every context that has inherited it."""
-    block._identity = None
-
-
-_acting: ContextVar[acting_as | None] = ContextVar("microos_user", default=None)
-
-
-def current_identity() -> Identity | None:
-    """Return the identity of the current request or handler, or None if it has no valid token."""
-    acting = _acting.get()
-    return None if acting is None else acting._identity
-
-
-def acts_for_itself() -> bool:
-    """Return whether the current code's calls are those of this process's own service.
-
-    They aren't during an admin operation or a user's request, nor in a task that has outlived one,
-    because none of these may gain the service account's privileges.
-    """
-    if actor.get() is not None:
-        return False
-    acting = _acting.get()
-    if acting is None or acting._is_own:
-        return True
-    caller = acting._identity
-    return caller is not None and caller.is_service
-
-
-actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
-"""The caller that this code is serving, or None if the application is acting for itself."""
-
-
-@contextmanager
-def on_behalf_of(caller: Actor | None) -> Iterator[None]:
-    """Authorize the `with` block's operations for `caller`, or for this process if it is None."""
-    before = actor.set(caller)
-    try:
-        yield
-    finally:
-        actor.reset(before)
-
-
-class TokenRecipient(NamedTuple):
-    """The call with which a token has arrived."""
-
-    sender: str
-    """The ID of the calling node, taken from the connection."""
-    endpoint: str
-
-    def accepts(self, identity: Identity) -> bool:
-        """Return whether a valid token is meant for this call."""
-        service, _, _ = self.endpoint.rpartition(".")
-        if identity.token.startswith(PEERING_TOKEN_PREFIX):
-            return identity.holder == self.sender and EXPORT_SERVICE + service in identity.scopes
-        if identity.holder:
-            return identity.holder == self.sender
-        return not identity.audience or service in identity.audience
-
-
-class TokenAuthority:
-    """What the `Authorizer` needs from the accounts, which belong to a higher layer.
-
-    `auth/_driver.py` registers a subclass. This class behaves as if there were no accounts.
-    """
-
-    def cached_identity(self, token: str) -> Identity | None:
-        """Look up a token that has already been verified, wherever it is meant to go."""
-        return None
-
-    async def verify(self, token: str, recipient: TokenRecipient | None) -> Identity:
-        """Verify a token and return its identity."""
-        raise UnauthorizedError("this application cannot verify tokens", reason="unauthenticated")
-
-    async def require_state(self) -> None:
-        """Raise `NoQuorumError` unless the node has the replicated state, even a stale copy."""
-
-    async def load_policy(self, timeout: float) -> None:
-        """Fetch the latest policy, or raise `NoQuorumError`."""
-
-    async def wait_for_token(self, timeout: float) -> None:
-        """Wait for the first attempt to obtain the token of this service's account."""
-
-    async def renewed(self, rejected: str, deadline: float) -> str:
-        """Wait for this service to renew a rejected token.
-
-        Return the new token, or an empty string if none is available by the deadline.
-        """
-        return ""
 
 
 def _credentials_for_admin(who: Actor) -> tuple[Identity | None, str]:
@@ -412,94 +62,6 @@ def _credentials_for_admin(who: Actor) -> tuple[Identity | None, str]:
     # could replay it against the cluster.
     audience = ", ".join(sorted(who.identity.audience))
     return None, f"the token is restricted to calls to {audience}"
-
-
-class _Denial(NamedTuple):
-    """A request that lacks a scope or that the rules don't allow."""
-
-    resource: str
-    source: str
-    identity: Identity | None
-    reason: str
-    is_enforced: bool
-    token_error: str = ""
-    missing_scope: str | None = None
-    """The scope that the account lacks, or None if a rule denied the request."""
-
-    @staticmethod
-    def for_scope(
-        resource: str,
-        source: str,
-        identity: Identity | None,
-        scope: str,
-        token_error: str,
-        *,
-        is_enforced: bool = True,
-    ) -> _Denial:
-        reason = f"the scope {scope!r} is required"
-        return _Denial(resource, source, identity, reason, is_enforced, token_error, scope)
-
-    @property
-    def account(self) -> str:
-        return "" if self.identity is None else self.identity.name
-
-    def event(self) -> AccessDenied:
-        reason = self.token_error or self.reason
-        return AccessDenied(self.resource, self.account, self.source, reason, self.is_enforced)
-
-    def error(self) -> UnauthorizedError:
-        """Return an error that tells the caller how to get access."""
-        if self._needs_token():
-            return self._unauthenticated_error()
-        if self.account:
-            who = f"the account {self.account!r}"
-        elif self.source:
-            who = f"the service {self.source!r}"
-        else:
-            who = "an application without a service"
-        if self.missing_scope is not None:
-            return UnauthorizedError(
-                f"{self.resource}: {who} is not authorized: the token lacks the required scope "
-                f"{self.missing_scope!r}; ask an administrator to grant it"
-            )
-        return UnauthorizedError(
-            f"{self.resource}: {who} is not authorized to perform this operation; ask an "
-            f"administrator to grant access (`{self._diagnostic_command()}`)"
-        )
-
-    def _needs_token(self) -> bool:
-        """Return whether the remedy is to authenticate, rather than to be granted access."""
-        if self.identity is not None:
-            return False
-        # An application's data operations can be allowed by its service alone, without an account.
-        acting = actor.get()
-        is_command = acting is not None and acting.is_command
-        is_data_operation = "/" in self.resource
-        return is_command or bool(self.token_error) or not is_data_operation
-
-    def _unauthenticated_error(self) -> UnauthorizedError:
-        problem = self.token_error or "a token is required, but none was sent"
-        remedy = "obtain a token with `microos token issue ACCOUNT`"
-        if self.source:
-            verb = "check" if self.token_error else "set"
-            remedy = (
-                f"{verb} auth.client_id and auth.client_secret for the service {self.source!r}, "
-                f"or {remedy}"
-            )
-        return UnauthorizedError(
-            f"{self.resource}: {problem}; {remedy}", reason="unauthenticated", refused=self.resource
-        )
-
-    def _diagnostic_command(self) -> str:
-        # `policy explain` looks up an account's scopes, which an external subject doesn't have.
-        if self.account.startswith(EXTERNAL_PREFIX):
-            return "microos policy list"
-        command = f"microos policy explain {self.resource}"
-        if self.account:
-            command += f" --account {self.account}"
-        if self.source:
-            command += f" --source {self.source}"
-        return command
 
 
 class Authorizer:
@@ -663,7 +225,7 @@ class Authorizer:
         denial = self._scope_denial(operation, scope)
         return denial is None or not denial.is_enforced
 
-    def _scope_denial(self, operation: str, scope: str) -> _Denial | None:
+    def _scope_denial(self, operation: str, scope: str) -> DeniedRequest | None:
         """Return why the current actor may not perform an admin operation, or None if it may."""
         # If we aren't serving anyone else, the caller is this process's own application.
         who = actor.get() or Actor(self.own, self.source, kind="application")
@@ -677,12 +239,12 @@ class Authorizer:
 
         resource = COMMAND + operation
         if who.kind == "console":  # The node's HTTP token may read everything, and change nothing.
-            has_scope = _grants_operation([ADMIN_READ], scope)
+            has_scope = grants_operation([ADMIN_READ], scope)
         else:
-            has_scope = identity is not None and _grants_operation(identity.scopes, scope)
+            has_scope = identity is not None and grants_operation(identity.scopes, scope)
         if not has_scope:
             is_enforced = self.mode == "enforce" or who.always_needs_scope
-            return _Denial.for_scope(
+            return DeniedRequest.for_scope(
                 resource, who.source, identity, scope, token_error, is_enforced=is_enforced
             )
 
@@ -691,7 +253,7 @@ class Authorizer:
 
     def _rule_denial(
         self, resource: str, source: str, identity: Identity | None, scope: str
-    ) -> _Denial | None:
+    ) -> DeniedRequest | None:
         """Return why the rules deny an admin operation whose scope the caller has, or None."""
         if self.mode == "off":
             return None
@@ -704,7 +266,7 @@ class Authorizer:
         if decision.allowed:
             return None
         is_enforced = self.mode == "enforce"
-        return _Denial(resource, source, identity, decision.reason, is_enforced)
+        return DeniedRequest(resource, source, identity, decision.reason, is_enforced)
 
     def _is_exempt_from_scopes(self, who: Actor) -> bool:
         """Return whether a caller may perform any admin operation; see `ActorKind`."""
@@ -880,7 +442,7 @@ class Authorizer:
         token_scopes = None if identity is None else identity.scopes
         if scope is not None and (token_scopes is None or scope not in token_scopes):
             # A declared scope is required in every mode, whatever the rules say.
-            scope_denial = _Denial.for_scope(resource, source, identity, scope, token_error)
+            scope_denial = DeniedRequest.for_scope(resource, source, identity, scope, token_error)
             self._observe(scope_denial.event())
             raise scope_denial.error()
 
@@ -899,7 +461,9 @@ class Authorizer:
             return True
 
         is_enforced = self.mode == "enforce"
-        denial = _Denial(resource, source, identity, decision.reason, is_enforced, token_error)
+        denial = DeniedRequest(
+            resource, source, identity, decision.reason, is_enforced, token_error
+        )
         self._observe(denial.event())
         if is_enforced:
             raise denial.error()
