@@ -72,9 +72,10 @@ from microos.log._handlers import appending_to_logs, resume_handlers, share_log_
 from microos.log._levels import apply_overrides
 from microos.log._output import pause_logging, resume_logging
 from microos.metrics._process import has_application_metrics
+from microos.service._handler_runner import HandlerRunner
 from microos.service._host import traced_subscriber
 from microos.service._service import Service, tasks_of, unannounced_service
-from microos.service._serving import HandlerRunner, serve_endpoints
+from microos.service._serving import serve_endpoints
 from microos.task._celery.worker_hooks import hooks_of
 from microos.task._children.fork_server import OPENS_NODE, obstacle_to_forking, serve_forks
 from microos.task._children.importability import MAIN_MODULES, resolve

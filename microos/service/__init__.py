@@ -9,8 +9,8 @@ if TYPE_CHECKING:
     from microos._endpoints.stream import Stream
     from microos.rpc.metadata import Metadata
     from microos.service._current import Call, Resource, current_call
+    from microos.service._middleware import HandlerCall
     from microos.service._service import Service
-    from microos.service._serving import HandlerCall
 
 __all__ = [
     "Call",

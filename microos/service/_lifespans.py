@@ -22,7 +22,7 @@ from microos._kernel.execution.current_node import hosting_node
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.kernel import Kernel
 from microos.service._current import Resource
-from microos.service._serving import HandlerRunner
+from microos.service._handler_runner import HandlerRunner
 
 SHUTDOWN_TIMEOUT_MIN = 5.0
 """Seconds that each hook gets to finish, even if the drain has used up the grace period."""

@@ -2,25 +2,7 @@
 
     incoming ─▶ arguments ─▶ middleware ─▶ handler ─▶ result ─▶ bytes
 
-An error must accurately describe the caller's own request, so only the following errors are sent
-to the caller unchanged:
-
-- a microos error about the request itself, such as invalid arguments (`mark_as_request_error`);
-- a `RejectedError` that was created by the application or belongs to an application-defined
-  subclass;
-- an `UnavailableError` that middleware created before the handler started.
-
-Any other exception is wrapped in a `RemoteError` that carries an error ID, and the same ID is
-logged with the traceback. Errors from nested calls, locks and the KV store are also wrapped, and
-become the `RemoteError`'s cause. If such errors were sent unchanged, the caller would wrongly
-conclude that its call had no effect, or that its request was invalid. If a dependency is
-overloaded, the reason is `overloaded` and nothing is logged, since that would only add to the load.
-
-`MicroosError.__new__` records where an error was created by inspecting the calling frame
-(`sys._getframe(1)`): an error created in a `microos.*` module is attributed to microos, and any
-other error to the application. For example, a `ConflictError` that a handler raises directly
-reaches the caller unchanged, whereas one raised by a bucket operation inside the handler becomes a
-`RemoteError`.
+`_error_boundary.py` decides which error the caller receives if one of these steps fails.
 
 This module catches exceptions from application code but lets cancellation propagate. An endpoint's
 middleware chain is composed once, when the node opens, and an empty chain adds no overhead. For a
@@ -31,26 +13,15 @@ in worker threads. The servers never change, and the rest belongs to one call.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing, closing, nullcontext
+from contextlib import nullcontext
 from functools import partial
-from inspect import iscoroutinefunction
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any
 
-import msgspec
-
-from microos._base import limits
-from microos._base.concurrency.callbacks import do_nothing, in_context
-from microos._base.encoding.codec import encode
+from microos._base.concurrency.callbacks import do_nothing
 from microos._base.failures.exceptions import (
-    RESULT_MISMATCH,
-    TASK_OUTCOME,
-    TIMED_OUT_IN_QUEUE,
     is_overload,
-    is_raised_as,
-    leaves_of,
     mark_as_request_error,
-    origin_of,
     release_frames,
     unwrap_group,
 )
@@ -63,144 +34,29 @@ from microos._base.security.authentication import (
 )
 from microos._base.security.authorizer import Authorizer
 from microos._base.telemetry import sentry
-from microos._base.telemetry.log_record import describe_error, log_event
 from microos._base.telemetry.recorded_span import current_span
-from microos._base.timing.clock import Clock
 from microos._endpoints.endpoint import Endpoint
 from microos._endpoints.protection import BY_SERVICE, RateLimiter
-from microos._endpoints.types import is_async, require_awaited
+from microos._endpoints.types import is_async
 from microos._kernel.calls.incoming import NO_METADATA, Handler, HandlerStreams, IncomingCall
-from microos._kernel.calls.streams import ItemReceiver, ItemSender
+from microos._kernel.calls.streams import ItemReceiver
 from microos._kernel.execution.handle import current_deadline, run_inline
-from microos._kernel.execution.portal.activity import activity_context
-from microos._kernel.execution.portal.proxy import Adapter, SameLoopAdapter
+from microos._kernel.execution.portal.proxy import SameLoopAdapter
 from microos._kernel.execution.scheduler import Scheduler
-from microos.errors import (
-    MicroosError,
-    RejectedError,
-    RemoteError,
-    UnauthorizedError,
-    UnavailableError,
-)
-from microos.monitor._checks import BoundCheck, HealthCheck
-from microos.router._calls.error_classes import (
-    capture,
-    has_application_errors,
-    is_application_error,
-)
+from microos.errors import MicroosError, UnauthorizedError, UnavailableError
+from microos.router._calls.error_classes import capture, has_application_errors
 from microos.router._calls.middleware import compose
-from microos.router._retries.retry import TRANSIENT
-from microos.rpc.messages import (
-    COMMAND,
-    INHERITED,
-    JSON,
-    REPEATABLE,
-    STREAMS,
-    HandlerResponse,
-)
+from microos.rpc.messages import COMMAND, INHERITED, JSON, REPEATABLE, STREAMS, HandlerResponse
 from microos.rpc.metadata import Metadata
 from microos.service._current import Call, call_context
+from microos.service._error_boundary import ErrorBoundary
+from microos.service._handler_runner import Function, HandlerRunner
+from microos.service._handler_steps import ASYNC_STEPS, BLOCKING_STEPS
+from microos.service._middleware import HandlerCall, Middleware, Proceed, through_middleware
 from microos.service._service import Service, task_context_of
+from microos.service._streaming import ResultStream, StreamPermission
 from microos.settings import RpcSettings
-from microos.sync._leader_task import BoundLeaderTask, LeaderTask
-from microos.task._functions.context import TaskContext, in_task_context, in_task_thread
-
-Function = Callable[..., Awaitable[Any]]
-
-handler_decorators: list[Callable[[Callable[..., Any]], Callable[..., Any]]] = []
-"""Decorators that a framework applies to every handler, task and hook of this process's nodes.
-
-Unlike middleware, they run in the function's own thread, where Django keeps its connections.
-"""
-
-
-def _exit_as_failure(error: BaseException) -> SystemExit:
-    if isinstance(error, SystemExit):  # A handler must not terminate the process.
-        return error
-    try:
-        raise error
-    finally:
-        del error  # Its traceback leads back to this frame.
-
-
-class HandlerRunner(NamedTuple):
-    """The context for running handlers in either the event loop or a worker thread."""
-
-    adapter: Adapter
-    node: Any
-    """The object that `current_node()` returns inside the handlers, if it exists yet."""
-    to_failure: Callable[[BaseException], Exception | SystemExit] = _exit_as_failure
-    """Converts a handler's `BaseException` into the failure to report, or re-raises it."""
-    find_task_context: Callable[[], TaskContext | None] | None = None
-    """Set if this runs a `def` task."""
-
-    @property
-    def is_builtin(self) -> bool:
-        """Whether this runs microos's own services, which have no `current_node()`."""
-        return self.node is None and self.find_task_context is None
-
-    def decorated(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Apply the `handler_decorators`, unless the function belongs to a built-in service."""
-        if not self.is_builtin:
-            for decorate in handler_decorators:
-                function = decorate(function)
-        if self.find_task_context is not None:
-            function = in_task_context(function, self.find_task_context)
-        return function
-
-
-class HandlerCall(msgspec.Struct):
-    """An incoming call, as passed to `handler` middleware, which may modify it before proceeding.
-
-    Example:
-        >>> from microos.service import HandlerCall
-        >>> @microos.middleware("handler")
-        ... async def log_calls(call: HandlerCall, proceed) -> object:
-        ...     print(call.endpoint, call.arguments)
-        ...     return await proceed(call)
-        >>> stock = microos.Service("stock")
-        >>> @stock.rpc
-        ... async def count(item: str) -> int:
-        ...     return 5
-        >>> async with microos.aio.open(stock, middleware=[log_calls]) as node:
-        ...     available = await node.call(count, "book")
-        stock.count ('book',)
-    """
-
-    endpoint: str
-    """The endpoint name, as `service.function`."""
-    arguments: tuple[Any, ...]
-    """The decoded arguments in the order of the handler's parameters, however the caller passed
-    them. Trailing defaults may be omitted, and keyword-only parameters are in `keywords`.
-    """
-    metadata: Metadata
-    """The metadata that the caller sent. Its keys are case-insensitive."""
-    caller: str
-    """The name of the calling service, taken from the connection, or else `peering NAME`."""
-    deadline: float
-    """The time at which the call times out, in seconds on this node's monotonic clock."""
-
-    attempt: int
-    """The attempt number, which starts at 1 and increases with each retry or hedge."""
-    reply_metadata: dict[str, str]
-    """Metadata to send back with the response."""
-    _run: Function
-    """The handler function to invoke at the end of the middleware chain."""
-    identity: Identity | None = None
-    """The account on whose behalf the call is made, or None if the call carries no valid token."""
-    node: str = ""
-    """The ID of the calling node, taken from the connection."""
-    keywords: dict[str, Any] = {}
-    """The value of each keyword-only parameter, including those left at their defaults."""
-
-
-Proceed = Callable[[HandlerCall], Awaitable[Any]]
-Middleware = Callable[[HandlerCall, Proceed], Awaitable[Any]]
-"""The signature of handler middleware. The first middleware in a list is the outermost."""
-
-
-ID_BYTES = 6
-"""The length in bytes of the random ID that correlates a `RemoteError` with its log record."""
+from microos.task._functions.context import in_task_thread
 
 EndpointFilter = Callable[[Service, Endpoint], bool]
 
@@ -250,7 +106,7 @@ def serve_endpoints(
             )
         service_names.add(service.name)
 
-        boundary = _ErrorBoundary(
+        boundary = ErrorBoundary(
             observe,
             entropy,
             remote_traceback=settings.remote_traceback,
@@ -316,7 +172,7 @@ class _EndpointServer:
         runner: HandlerRunner,
         *,
         node: Any,
-        boundary: _ErrorBoundary,
+        boundary: ErrorBoundary,
         middleware: Sequence[Middleware],
         scheduler: Scheduler,
         idle: float,
@@ -359,7 +215,7 @@ class _EndpointServer:
 
     def _adapt_steps(self, endpoint: Endpoint, runner: HandlerRunner) -> None:
         """Make the steps that run application code callable from the thread that receives calls."""
-        steps = _ASYNC_STEPS if is_async(endpoint.handler) else _BLOCKING_STEPS
+        steps = ASYNC_STEPS if is_async(endpoint.handler) else BLOCKING_STEPS
         # The worker limits the number of tasks, so they neither wait for nor use up the threads of
         # calls.
         adapt = partial(runner.adapter.adapt, is_handler=not endpoint.is_task)
@@ -518,7 +374,7 @@ class _EndpointServer:
 
         # The scope is cancelled by its deadline when the token expires, or else by the permission.
         with scheduler.timeout(valid_for) as scope:
-            permission = _StreamPermission(
+            permission = StreamPermission(
                 self._access,
                 identity,
                 check_rules=partial(self._check_again, call, incoming),
@@ -584,7 +440,7 @@ class _EndpointServer:
         streams = incoming.streams
         handler: Function
         if streams is not None and endpoint.yields:
-            handler = _ResultStream(endpoint, self._handler, adapter, streams.results, is_json).run
+            handler = ResultStream(endpoint, self._handler, adapter, streams.results, is_json).run
         else:
             handler = self._handler
 
@@ -651,7 +507,7 @@ class _EndpointServer:
             call.node,
             keywords,
         )
-        return _through_middleware(self._chain, handler_call)
+        return through_middleware(self._chain, handler_call)
 
     async def _innermost(self, call: HandlerCall) -> Any:
         """Run the handler at the end of the middleware chain, which may have changed the call."""
@@ -691,349 +547,7 @@ class _EndpointServer:
         return [call.keywords[name] for name in names]
 
 
-class _StreamPermission:
-    """A context manager that aborts a streaming call if it loses its permission during the block.
-
-    Args:
-        identity: The caller, whose token may be revoked, or None for an anonymous call.
-        check_rules: Raises `UnauthorizedError` if the current rules deny the call.
-        abort: Cancels the call.
-    """
-
-    def __init__(
-        self,
-        access: Authorizer,
-        identity: Identity | None,
-        *,
-        check_rules: Callable[[], None],
-        abort: Callable[[], None],
-    ) -> None:
-        self._access = access
-        self._identity = identity
-        self._check_rules = check_rules
-        self._abort = abort
-        self.denial: UnauthorizedError | None = None
-        """The error with which a change of the rules has denied the call, if one has."""
-
-    def __enter__(self) -> None:
-        self._access.stream_checks.add(self._on_rules_changed)
-        if self._identity is not None:
-            self._access.streams[self._abort] = self._identity.token  # Called if it is revoked.
-
-    def __exit__(self, *_: object) -> None:
-        self._access.stream_checks.remove(self._on_rules_changed)
-        self._access.streams.pop(self._abort, None)
-
-    def _on_rules_changed(self) -> None:
-        try:
-            self._check_rules()
-        except UnauthorizedError as error:
-            self.denial = error
-            self._abort()
-
-
 def _sentry_tags(failure: MicroosError) -> dict[str, str]:
     span = current_span()
     trace_id = "" if span is None else span.trace.id.hex()
     return {"error_id": str(failure.facts["id"]), "trace": trace_id}
-
-
-async def _through_middleware(chain: Proceed, call: HandlerCall) -> Any:
-    """Run a call through the middleware chain.
-
-    An `UnavailableError` that middleware raises before the handler starts is passed to the caller
-    unchanged, so that the call can be retried on another instance.
-    """
-    handler = call._run
-    has_started = False
-
-    def start(*arguments: Any) -> Awaitable[Any]:
-        nonlocal has_started
-        has_started = True
-        return handler(*arguments)
-
-    call._run = start
-    try:
-        return await chain(call)
-    except UnavailableError as error:
-        if not has_started and origin_of(error) == "application":
-            mark_as_request_error(error)
-        raise
-
-
-def bind_checks(
-    services: Iterable[Service], *, application: HandlerRunner, threads: HandlerRunner, clock: Clock
-) -> list[BoundCheck]:
-    """Pair each health check of these services with a function that runs it.
-
-    Args:
-        application: Runs `async def` functions.
-        threads: Runs `def` functions.
-    """
-    checks = (check for service in services for check in service._checks.values())
-    return [_bind_function(check, application, threads, clock) for check in checks]
-
-
-def bind_leader_tasks(
-    services: Iterable[Service], *, application: HandlerRunner, threads: HandlerRunner, clock: Clock
-) -> list[BoundLeaderTask]:
-    """Pair each leader task of these services with a function that runs it (see `bind_checks`)."""
-    tasks = (task for service in services for task in service._leader_tasks.values())
-    return [_bind_function(task, application, threads, clock) for task in tasks]
-
-
-def _bind_function[D: (HealthCheck, LeaderTask)](
-    declared: D, application: HandlerRunner, threads: HandlerRunner, clock: Clock
-) -> tuple[D, Function]:
-    """Pair a function with a wrapper that runs it in its thread, as if it handled a call."""
-    runner = application if iscoroutinefunction(declared.function) else threads
-    function = runner.adapter.adapt(runner.decorated(declared.function), is_handler=False)
-
-    def run(*arguments: Any) -> Awaitable[Any]:
-        # The function must not inherit the context variables of the node's task that runs it,
-        # except for the activity, through which that task can wait for it to exit.
-        running = _run_as_call(function, arguments, declared, runner.node, clock)
-        return in_context(activity_context(), running)
-
-    return msgspec.structs.replace(declared, discard=runner.adapter.discard), run
-
-
-async def _run_as_call(
-    function: Function,
-    arguments: tuple[Any, ...],
-    declared: HealthCheck | LeaderTask,
-    node: Any,
-    clock: Clock,
-) -> Any:
-    """Run a function with `current_node()` set, and with a deadline for the calls that it makes."""
-    call = Call(
-        caller="",
-        deadline=clock.now() + declared.timeout,
-        metadata=NO_METADATA,
-        attempt=1,
-        endpoint=f"{declared.service}.{declared.name}",
-    )
-    with call_context(node, call, clock.now):
-        value = await function(*arguments)
-    require_awaited(call.endpoint, value)
-    return value
-
-
-# These functions run in the application's thread. Each has an async and a sync variant.
-
-
-async def _serve_async(endpoint: Endpoint, incoming: IncomingCall) -> bytes:
-    value = await endpoint.invoke(*_arguments(endpoint, incoming))
-    return endpoint.result(value, is_json=bool(incoming.flags & JSON))
-
-
-def _serve(endpoint: Endpoint, incoming: IncomingCall) -> bytes:
-    value = endpoint.invoke(*_arguments(endpoint, incoming))
-    return endpoint.result(value, is_json=bool(incoming.flags & JSON))
-
-
-async def _arguments_async(endpoint: Endpoint, incoming: IncomingCall) -> tuple[Any, ...]:
-    return _arguments(endpoint, incoming)
-
-
-def _arguments(endpoint: Endpoint, incoming: IncomingCall) -> tuple[Any, ...]:
-    if incoming.on_start is not None:
-        incoming.on_start()
-    return endpoint.arguments(incoming.body, is_json=bool(incoming.flags & JSON))
-
-
-async def _keyed_async(endpoint: Endpoint, incoming: IncomingCall) -> tuple[int, tuple[Any, ...]]:
-    return _keyed(endpoint, incoming)
-
-
-def _keyed(endpoint: Endpoint, incoming: IncomingCall) -> tuple[int, tuple[Any, ...]]:
-    assert endpoint.rate_key is not None
-    arguments = _arguments(endpoint, incoming)
-    return endpoint.rate_key(arguments), arguments
-
-
-async def _send_async_items(
-    generator: Callable[..., Any], send: Callable[[Any], Awaitable[None] | None], *arguments: Any
-) -> None:
-    """Call `send` with each value that an async generator yields, awaiting it if necessary."""
-    async with aclosing(generator(*arguments)) as values:
-        async for value in values:
-            if (waiting := send(value)) is not None:
-                await waiting
-
-
-def _send_items(
-    generator: Callable[..., Any], send: Callable[[Any], None], *arguments: Any
-) -> None:
-    with closing(generator(*arguments)) as values:
-        for value in values:
-            send(value)
-
-
-class _Steps(NamedTuple):
-    """The variants of those functions for one kind of handler."""
-
-    serve: Callable[..., Any]
-    decode: Callable[..., Any]
-    decode_keyed: Callable[..., Any]
-    send_items: Callable[..., Any]
-
-
-_ASYNC_STEPS = _Steps(_serve_async, _arguments_async, _keyed_async, _send_async_items)
-_BLOCKING_STEPS = _Steps(_serve, _arguments, _keyed, _send_items)
-
-
-class _ResultStream:
-    """Runs a generator handler for one call, and streams what it yields to the caller.
-
-    Args:
-        iterate: Given a callback and the handler's arguments, runs the generator in the
-            application's thread and calls back with each value (see `_send_items`).
-        items: The sending end of the call's stream.
-    """
-
-    def __init__(
-        self,
-        endpoint: Endpoint,
-        iterate: Function,
-        adapter: Adapter,
-        items: ItemSender,
-        is_json: bool,
-    ) -> None:
-        self._endpoint = endpoint
-        self._iterate = iterate
-        self._items = items
-        self._is_json = is_json
-        # The application's thread reaches the stream through these.
-        self._wait_for_room = adapter.callback(items.wait_for_room)
-        self._post = adapter.post
-
-    async def run(self, *arguments: Any) -> None:
-        """Run the generator to its end, and wait until the caller has all of its items."""
-        # A failure has to wait too, or it could overtake the items that were yielded before it.
-        failure: Exception | None = None
-        try:
-            await self._iterate(self._send, *arguments)
-        except Exception as error:
-            failure = error
-
-        self._items.end()
-        try:
-            await self._items.wait_arrived()
-        finally:
-            # Raise even if the caller has abandoned the stream, so that the failure is logged.
-            if failure is not None:
-                raise failure
-
-    def _send(self, value: Any) -> Any:
-        """Queue an item, and hold the generator back if the stream has no room for another."""
-        item = self._endpoint.result(value, is_json=self._is_json)
-        if self._is_json:
-            # Stream items must be valid MessagePack, so wrap JSON in a MessagePack binary value.
-            item = encode(item)
-        has_room = self._items.offer(item, self._post)
-        if has_room:
-            return None
-        # For a `def` generator, this blocks its thread. For an async one, it returns an awaitable,
-        # which `_send_async_items` awaits.
-        return self._wait_for_room()
-
-
-class _ErrorBoundary(NamedTuple):
-    """Converts exceptions from application code into errors that can be sent to the caller."""
-
-    observe: Callable[[str, object], None]
-    entropy: Callable[[int], bytes]
-    remote_traceback: bool
-    passes_errors_through: bool
-
-    def error_for_caller(
-        self, endpoint: Endpoint, error: Exception | SystemExit, *, is_own: bool
-    ) -> MicroosError:
-        """Convert a handler's exception into the error that its caller should receive."""
-        if endpoint.is_task and (declared := self._declared_error(endpoint, error)) is not None:
-            vars(declared)[TASK_OUTCOME] = True
-            return declared
-        unwrapped = unwrap_group(error)  # Nurseries wrap exceptions in groups.
-        if isinstance(unwrapped, MicroosError) and self._may_send_unchanged(endpoint, unwrapped):
-            return unwrapped
-        # An event or a task has no caller to tell, so its failure must always be logged.
-        if not is_own and all(map(_is_due_to_overload, leaves_of(error))):
-            failure = _wrap_overload(endpoint, leaves_of(error)[0])
-        else:
-            failure = self._log_and_wrap(endpoint, error)
-        failure.__cause__ = _microos_error_in(error) or error
-        failure.__context__ = error  # A task's worker takes the original exception from here.
-        return failure
-
-    def _declared_error(self, endpoint: Endpoint, error: BaseException) -> MicroosError | None:
-        """Return an error that `raises` lists, or the first of a group that has no other kind."""
-        leaves = leaves_of(error)
-        declared = [
-            each
-            for each in leaves
-            if isinstance(each, endpoint.raises) and self._may_send_unchanged(endpoint, each)
-        ]
-        return declared[0] if len(declared) == len(leaves) else None
-
-    def _may_send_unchanged(self, endpoint: Endpoint, error: MicroosError) -> bool:
-        """Return whether an error describes the caller's own request, rather than a nested one."""
-        if self.passes_errors_through or origin_of(error) == "request":
-            return True
-        if not is_raised_as(error, RejectedError):
-            # A transient error would make a promise about the call, such as that it never started.
-            return isinstance(error, endpoint.raises) and not is_raised_as(error, TRANSIENT)
-        return origin_of(error) == "application" or is_application_error(error)
-
-    def _log_and_wrap(self, endpoint: Endpoint, error: Exception | SystemExit) -> RemoteError:
-        """Log a handler's exception, and return a `RemoteError` with the same ID."""
-        error_id = self.entropy(ID_BYTES).hex()
-        cause = unwrap_group(error)
-        text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
-        traceback = endpoint.format_traceback(error)
-
-        # A task's failure is logged by its worker instead, which may be another process.
-        if not endpoint.is_task:
-            log_event(
-                self.observe,
-                "error",
-                "service.handler_failed",
-                endpoint=endpoint.name,
-                id=error_id,
-                error=text,
-                traceback=traceback,
-                exc_info=cause,
-            )
-
-        # The caller always gets the ID with which to find that record, but the traceback only if
-        # the settings allow it.
-        facts: dict[str, object] = {
-            "type": f"{type(cause).__module__}.{type(cause).__qualname__}",
-            "id": error_id,
-        }
-        if RESULT_MISMATCH in vars(cause):
-            facts[RESULT_MISMATCH] = True
-        if self.remote_traceback:
-            facts["traceback"] = traceback
-        return RemoteError(f"{endpoint.name}: the handler raised {text}", reason="handler", **facts)
-
-
-def _is_due_to_overload(error: BaseException) -> bool:
-    has_queued = isinstance(error, MicroosError) and TIMED_OUT_IN_QUEUE in error.facts
-    return has_queued or is_overload(error)
-
-
-def _wrap_overload(endpoint: Endpoint, cause: BaseException) -> RemoteError:
-    text = describe_error(cause, limits.HANDLER_ERROR_LENGTH)
-    return RemoteError(
-        f"{endpoint.name}: the handler raised {text}",
-        reason="overloaded",
-        type=f"{type(cause).__module__}.{type(cause).__qualname__}",
-    )
-
-
-def _microos_error_in(error: BaseException) -> MicroosError | None:
-    """Return the error if it is a `MicroosError`, or the first one in an exception group."""
-    if isinstance(error, BaseExceptionGroup):
-        return next(filter(None, map(_microos_error_in, error.exceptions)), None)
-    return error if isinstance(error, MicroosError) else None

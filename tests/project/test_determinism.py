@@ -123,7 +123,7 @@ EXEMPT = {
     "_base/telemetry/sentry.py": ("*", "the real Sentry SDK, if the application has imported it"),
     "trace/_instrumentation.py": ("*", "patches the real process's libraries, once"),
     "trace/_otel.py": ("*", "OpenTelemetry's spans, in the threads of real applications"),
-    "service/_serving.py": ("handler_decorators", "only the Django app adds to it"),
+    "service/_handler_runner.py": ("handler_decorators", "only the Django app adds to it"),
     "_base/telemetry/background_sender.py": ("*", "real threads"),
     "_base/telemetry/tracebacks.py": ("_format_stack", "caches formatted source lines"),
     "auth/_oidc_discovery.py": ("*", "a real provider, in threads; simulations replace `discover`"),

@@ -119,7 +119,7 @@ def origin_of(error: MicroosError) -> Origin:
     """Return whether the application or microos created an error, or a request caused it.
 
     If the error propagates out of a handler, its origin determines which exception the caller
-    receives (`service/_serving.py`).
+    receives (`service/_error_boundary.py`).
     """
     origin: Origin = vars(error)[ORIGIN]
     return origin

@@ -14,7 +14,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.db import close_old_connections, connections, reset_queries
 
 from microos.integrations.django import _testing
-from microos.service._serving import handler_decorators
+from microos.service._handler_runner import handler_decorators
 
 _thread = threading.local()
 

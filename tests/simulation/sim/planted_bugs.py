@@ -830,7 +830,7 @@ PLANTED_BUGS = (
     PlantedBug(
         name="ends-a-stream-before-its-items-arrive",
         breaks="A handler that has yielded its last item ends its call, and the rest is lost.",
-        module="microos.service._serving",
+        module="microos.service._streaming",
         text="            await self._items.wait_arrived()\n",
         replacement="            pass\n",
         scenario="streams",

@@ -14,8 +14,10 @@ from microos._kernel.execution.current_node import register_node, unregister_nod
 from microos._kernel.execution.portal.proxy import SameLoopAdapter
 from microos._kernel.execution.scheduler import TrioScheduler
 from microos.rpc.messages import HandlerResponse
+from microos.service._handler_runner import HandlerRunner
+from microos.service._middleware import Middleware
 from microos.service._service import Service
-from microos.service._serving import HandlerRunner, Middleware, serve_endpoints
+from microos.service._serving import serve_endpoints
 from microos.settings import RpcSettings
 
 

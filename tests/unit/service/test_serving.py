@@ -11,8 +11,8 @@ from microos._kernel.execution.current_node import current_node
 from microos._kernel.execution.handle import current_deadline
 from microos.errors import ConflictError, NoQuorumError, RejectedError, RemoteError
 from microos.service._current import Call, current_call
+from microos.service._middleware import HandlerCall, Middleware, Proceed
 from microos.service._service import Service
-from microos.service._serving import HandlerCall, Middleware, Proceed
 from tests.support.log_events import is_logged
 from tests.unit.service.nodes import Node, Sent
 
