@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from microos._base.values.secrets import add_marker
 from microos.db._databases import Databases
 from microos.db._outbox.session import Outbox, topic_handle
-from microos.task._tasks import build_request
+from microos.task._requests import build_request
 
 InsertRows = Callable[[list[dict[str, Any]]], None]
 """Adds rows to the calling thread's transaction. Each maps the table's columns to values."""

@@ -12,6 +12,8 @@ Each floor imports only from those below it, even for type checking. `make lint`
     ──────────────────────────────────────────────────────────────────────────────────────────
     _tasks.py     `node.tasks`, which enqueues and finds tasks
     ──────────────────────────────────────────────────────────────────────────────────────────
+    _requests.py  checks a new task's options, and builds the request that enqueues it
+    ──────────────────────────────────────────────────────────────────────────────────────────
     _handle.py    `TaskHandle`, which follows and changes one task
     ──────────────────────────────────────────────────────────────────────────────────────────
     _sagas/       the steps and compensations of a running task

@@ -6,35 +6,18 @@ A task is stored in the Raft log, whose state machine assigns it to a worker wit
 (`_queue/state_machine.py`). That worker runs it and reports its outcome (`_workers/worker.py`).
 """
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from numbers import Real
-from types import NoneType
-from typing import (
-    Any,
-    cast,
-    get_args,
-    overload,
-)
+from typing import Any, cast, overload
 
 import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import encode
-from microos._base.failures.exceptions import MultiStepChange
-from microos._base.failures.excerpts import quoted
-from microos._base.ordered_set import OrderedSet
-from microos._base.python.arguments import require_bool, require_count, require_seconds, require_str
-from microos._base.security.actors import actor
-from microos._base.security.policy import RESERVED_PREFIXES
+from microos._base.python.arguments import require_count, require_seconds, require_str
 from microos._base.values.times import Duration, Instant
 from microos._endpoints.endpoint import TypedContract
-from microos._endpoints.remote import (
-    DECLARATION,
-    OptionTypes,
-    remote,
-    take_options,
-)
+from microos._endpoints.remote import remote, take_options
 from microos._kernel.execution.handle import (
     Handle,
     any_thread,
@@ -43,69 +26,28 @@ from microos._kernel.execution.handle import (
     in_caller,
     in_node,
 )
-from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.writes.batches import in_batches
-from microos.errors import (
-    ConflictError,
-    LimitError,
-    MicroosError,
-    RejectedError,
-    UncertainError,
-)
+from microos.errors import MicroosError, UncertainError
 from microos.task._celery.revoker import TaskRevoker
 from microos.task._celery.survey import TaskSurveyor
-from microos.task._client.arguments import check_arguments, contract_of, encode_arguments
-from microos.task._client.inspector import ListTasks, SelectTasks, TaskInspector, TaskReading
+from microos.task._client.arguments import check_arguments, contract_of, encode_arguments, name_of
+from microos.task._client.bulk import STATES, change_in_bulk, states_among
+from microos.task._client.inspector import ListTasks, TaskInspector
 from microos.task._client.results import TaskResults
 from microos.task._client.store import TaskStore
-from microos.task._client.submission import (
-    GeneratedId,
-    due_time,
-    expiry_time,
-    new_id,
-    quota_error,
-    room_error,
-)
+from microos.task._client.submission import new_id
 from microos.task._handle import TIMEOUT, TaskHandle
-from microos.task._records.commands import (
-    ACCEPTED,
-    ChangeTask,
-    EnqueueTask,
-    TaskAction,
-    TaskVerdicts,
-    Verdict,
-)
-from microos.task._records.record import (
-    FINISHED,
-    TaskReference,
-    TaskState,
-    TaskStatus,
-    check_task_name,
-)
+from microos.task._records.commands import ACCEPTED, EnqueueTask, TaskAction, Verdict
+from microos.task._records.record import TaskState, TaskStatus
 from microos.task._records.summary import TasksChangedInBulk
-
-DEPENDENCY_BYTES_MAX = 512 * limits.KIB
-"""The size of a task's `after`, which must fit into a log entry together with its arguments."""
-
-OPTION_TYPES: OptionTypes = {
-    "id": (str,),
-    "delay": (Real, *get_args(Duration), NoneType),
-    "at": (Real, *get_args(Instant), NoneType),
-    "priority": (int,),
-    "expires": (Real, *get_args(Duration | Instant), NoneType),
-    "after": (Iterable,),
-    "replace": (bool,),
-    "timeout": (Real, NoneType),
-}
-
-STATES: tuple[TaskState, ...] = get_args(TaskState)
-
-STATES_BY_ACTION: dict[TaskAction, tuple[TaskState, ...]] = {
-    "cancel": tuple(state for state in STATES if state not in FINISHED),
-    "retry": ("failed", "cancelled"),
-    "delete": STATES,
-}
-"""The states in which each action has an effect."""
+from microos.task._requests import (
+    OPTION_TYPES,
+    as_list,
+    build_requests,
+    check_id,
+    enqueue_error,
+    request_template,
+)
 
 _Call = tuple[tuple[Any, ...], Mapping[str, Any], tuple[str, ...]]
 """A task's positional and keyword arguments, and the keywords that were taken for options."""
@@ -363,7 +305,7 @@ class Tasks(Handle):
             priority=priority,
             expires=expires,
             # An iterator would be used up by the first task.
-            after=_as_list(after),
+            after=as_list(after),
             replace=replace,
             timeout=timeout,
         )
@@ -386,7 +328,7 @@ class Tasks(Handle):
         """Validate the options of `with_options`, and enqueue a task once it is its turn."""
         if timeout is not None:
             require_seconds("timeout", timeout)
-        template = _template(
+        template = request_template(
             self._store, contract, id, delay, at, priority, expires, after, replace
         )
 
@@ -465,7 +407,7 @@ class Tasks(Handle):
         Raises:
             TypeError, ValueError: If `id` is invalid, or `task` is not a task.
         """
-        _check_id(id)
+        check_id(id)
         contract = None if task is None else contract_of(task)
         return TaskHandle(self._store, self._results, id, contract)
 
@@ -497,8 +439,8 @@ class Tasks(Handle):
         require_count("limit", limit)
         if not 1 <= limit <= limits.TASKS_LISTED_MAX:
             raise ValueError(f"limit must be between 1 and {limits.TASKS_LISTED_MAX}, got {limit}")
-        states = _states_among(STATES, state)
-        names = await self._inspector.names(_name_of(task), timeout)
+        states = states_among(STATES, state)
+        names = await self._inspector.names(name_of(task), timeout)
         return (await self._inspector.read(ListTasks(names, states, limit), timeout)).tasks
 
     async def cancel_all(
@@ -525,7 +467,8 @@ class Tasks(Handle):
             UncertainError: If only some of the tasks may have been changed.
             TypeError, ValueError: If an argument is invalid.
         """
-        return (await self._change_all("cancel", task, state, timeout)).count
+        changed = await change_in_bulk(self._store, self._inspector, "cancel", task, state, timeout)
+        return changed.count
 
     async def retry_all(
         self,
@@ -548,7 +491,8 @@ class Tasks(Handle):
             UnauthorizedError, NoQuorumError, UncertainError: As for `cancel_all`.
             TypeError, ValueError: If an argument is invalid.
         """
-        return (await self._change_all("retry", task, state, timeout)).count
+        changed = await change_in_bulk(self._store, self._inspector, "retry", task, state, timeout)
+        return changed.count
 
     async def delete_all(
         self, task: Callable[..., Any] | str, *, state: TaskState, timeout: float = TIMEOUT
@@ -567,51 +511,8 @@ class Tasks(Handle):
             TypeError, ValueError: If an argument is invalid.
         """
         require_str("state", state)
-        return (await self._change_all("delete", task, state, timeout)).count
-
-    async def _change_all(
-        self,
-        action: TaskAction,
-        task: Callable[..., Any] | str,
-        state: TaskState | None,
-        timeout: float,
-        wrapped: str = "",
-    ) -> TasksChangedInBulk:
-        """Apply an action to a function's tasks, page by page."""
-        require_seconds("timeout", timeout)
-        name = _name_of(task)
-        if name is None:
-            raise TypeError(f"cannot {action} tasks without a function; pass it or its name")
-        self._kernel.access.require("task.write", name)
-
-        states = _states_among(STATES_BY_ACTION[action], state)
-        request = SelectTasks(frozenset([name]), states, wrapped=wrapped)
-        changed = TasksChangedInBulk()
-        # Once there is progress, an error must no longer claim that the call had no effect.
-        with MultiStepChange() as steps:
-            while True:
-                page = await self._inspector.read(request, timeout)
-                if not page.selected:
-                    break
-
-                # Passing `state` spares a task that has left that state since it was selected.
-                operations = [ChangeTask(each.id, name, action, state) for each in page.selected]
-                owed = {each.id for each in page.selected if each.is_failed_compensation}
-                for batch in in_batches(operations, lambda operation: (encode(operation),)):
-                    result = await self._store.submit(batch, timeout)
-                    verdicts = zip(batch, result.verdicts, strict=True)
-                    done = {each.id for each, verdict in verdicts if verdict == "done"}
-                    changed.count += len(done)
-                    changed.spared += result.verdicts.count("forbidden")
-                    if action == "delete":
-                        changed.given_up += len(done & owed)
-                    if changed.count > 0:
-                        steps.progress = f"{changed.count} tasks of {name} have been changed"
-                    if result.lacks_room:  # Only a retry needs room.
-                        raise quota_error(f"cannot retry the tasks of {name}", result.largest)
-
-                request = _next_page_request(request, page)
-        return changed
+        changed = await change_in_bulk(self._store, self._inspector, "delete", task, state, timeout)
+        return changed.count
 
 
 class TaskEnqueuer(Handle):
@@ -673,243 +574,6 @@ async def change_all(
     Args:
         wrapped: Unless it is empty, only the tasks with this `EnqueueTask.wrapped` are changed.
     """
-    return await tasks._change_all(action, name, state, timeout, wrapped)
-
-
-def wrapping_stub(name: str, wrapped: str) -> Any:
-    """Return a stub for a task that runs many functions (see `EnqueueTask.wrapped`)."""
-    stub = remote(name, returns=Any)
-    # The end of an import path tells functions apart best.
-    getattr(stub, DECLARATION).wrapped = wrapped[-limits.NAME_LENGTH :]
-    return stub
-
-
-def _template(
-    store: TaskStore,
-    contract: TypedContract,
-    id: str = "",
-    delay: Duration | None = None,
-    at: Instant | None = None,
-    priority: int = 0,
-    expires: Duration | Instant | None = None,
-    after: Iterable[TaskHandle[Any] | str] = (),
-    replace: bool = False,
-) -> EnqueueTask:
-    """Validate the options of `with_options`, and return a request without arguments."""
-    if id != "":  # Any other false value, such as None, is a mistake.
-        _check_id(id)
-    require_bool("replace", replace)
-    if replace and not id:
-        raise ValueError("`replace` requires the `id` of the task to replace")
-    _check_priority(priority)
-
-    clock = store.kernel.runtime.clock
-    due = due_time(clock, delay, at)
-    is_delayed = due > 0
-    expiry = expiry_time(clock, expires)
-    dependencies = () if isinstance(after, tuple) and not after else _references_to(after)
-    if is_delayed and expiry is not None and expiry <= due:
-        raise ValueError("the task would expire before it is due; raise `expires`")
-
-    # Every request for a new task starts here. Cancelling or retrying one supplies no message, so
-    # the rules alone decide about those.
-    store.kernel.access.protect_celery("task.write", contract.name)
-    caller = actor.get()
-    return EnqueueTask(
-        id=str(id),
-        name=contract.name,
-        arguments=b"",
-        due=due if is_delayed else None,
-        has_own_id=bool(id) and not isinstance(id, GeneratedId),
-        priority=priority,
-        expires=expiry,
-        after=dependencies,
-        replace=replace,
-        region=store.region,
-        account="" if caller is None or caller.identity is None else caller.identity.name,
-        wrapped=contract.wrapped,
+    return await change_in_bulk(
+        tasks._store, tasks._inspector, action, name, state, timeout, wrapped
     )
-
-
-def build_request(
-    store: TaskStore, task: object, arguments: tuple[Any, ...], keywords: dict[str, Any]
-) -> EnqueueTask:
-    """Return the request for the arguments of `Outbox.enqueue`."""
-    contract = contract_of(task)
-    # The error mustn't suggest `with_options`, which would enqueue outside of the transaction.
-    options, assumed_options = take_options(contract, len(arguments), keywords, OPTION_TYPES, "")
-    # There is no commit to wait for, but the option mustn't reach the function as an argument.
-    if (timeout := options.pop("timeout", None)) is not None:
-        require_seconds("timeout", timeout)
-    template = _template(store, contract, **options)
-    body = encode_arguments(contract, arguments, keywords, assumed_options)
-    (request,) = _complete(store, contract, template, [(template.id, body)])
-    return request
-
-
-def build_requests(
-    store: TaskStore, task: object, arguments: Iterable[object], ids: Sequence[str], **options: Any
-) -> tuple[int, Iterator[EnqueueTask]]:
-    """Encode the arguments of an `enqueue_many`, and return their size and the requests."""
-    contract = contract_of(task)
-    template = _template(store, contract, **options)
-    if isinstance(ids, str):
-        raise TypeError(f"ids must be a list with one ID per task, got {quoted(ids)}")
-    ids = list(ids)
-    for id in ids:
-        _check_id(id)
-
-    bodies = []
-    for call in arguments:
-        if not isinstance(call, tuple):
-            raise TypeError(
-                f"cannot enqueue {contract.name}: each item of `arguments` must be a tuple, got "
-                f"{type(call).__name__}; write `(value,)` for a single argument"
-            )
-        bodies.append(encode_arguments(contract, call, {}))
-    if ids and len(ids) != len(bodies):
-        raise ValueError(
-            f"cannot enqueue {contract.name}: `ids` must have the same length as `arguments` "
-            f"(expected {len(bodies)}, got {len(ids)})"
-        )
-
-    own_ids = ids or [""] * len(bodies)
-    requests = _complete(store, contract, template, zip(own_ids, bodies, strict=True))
-    return sum(map(len, bodies)), requests
-
-
-def _complete(
-    store: TaskStore,
-    contract: TypedContract,
-    template: EnqueueTask,
-    bodies: Iterable[tuple[str, bytes]],
-) -> Iterator[EnqueueTask]:
-    """Authorize and trace requests, given each one's encoded arguments and its ID, if any."""
-    kernel = store.kernel
-    if contract.name.startswith(RESERVED_PREFIXES):
-        kernel.access.reject(f"task.write/{contract.name}", "it is internal to microos")
-    kernel.access.require("task.write", contract.name)
-    store.require_own_service(contract.name)
-    for own_id, body in bodies:
-        check_arguments(contract, body)
-        id = own_id or new_id(kernel)
-        with kernel.telemetry.recorder.span("publish", contract.name, {"task": id}) as span:
-            context = span.encode_event_context()
-        yield msgspec.structs.replace(
-            template, id=id, has_own_id=bool(own_id), arguments=body, span=context
-        )
-
-
-def _next_page_request(request: SelectTasks, page: TaskReading) -> SelectTasks:
-    """Return the request for the tasks that follow a page, which must not be empty."""
-    # Stop at the last task that existed when the first page was read. A retried task moves to the
-    # end, so one that keeps failing would otherwise come up forever.
-    return msgspec.structs.replace(request, after=page.selected[-1].serial, until=page.last_serial)
-
-
-def enqueue_error(request: EnqueueTask, verdict: Verdict, result: TaskVerdicts) -> MicroosError:
-    """Return the error for a request that the state machine has turned down."""
-    problem = f"cannot enqueue {request.name}"
-    match verdict:
-        case "conflict":
-            return ConflictError(
-                f"{problem}: the ID {request.id!r} belongs to a task with a different function; "
-                "the functions of a service share their IDs, so add a prefix",
-                reason="exists",
-            )
-        case "unknown_dependency":
-            ids = ", ".join(repr(each.id) for each in request.after[:3])
-            if len(request.after) > 3:
-                ids += ", …"
-            return RejectedError(
-                f"{problem}: one of its dependencies ({ids}) doesn't exist, or is an ID that "
-                "several other services use; enqueue it first, and pass its handle",
-                reason="unknown_task",
-            )
-        case "too_many_ids":
-            return LimitError(
-                f"{problem}: `after` has too many IDs to search the other services for; pass the "
-                "tasks' handles instead",
-                reason="count",
-            )
-        case "cycle":
-            return RejectedError(
-                f"{problem}: the dependencies of {request.id!r} form a cycle, or are too many to "
-                "rule one out; change `after`, or choose another ID"
-            )
-        case _:  # Only `NO_ROOM` remains.
-            if request.wrapped:
-                problem = f"cannot enqueue {request.wrapped}"
-            return room_error(problem, request.name, verdict, result.largest, request.wrapped)
-
-
-def check_call(task: object, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> None:
-    """Raise the errors that `Tasks.enqueue` would raise for a task's arguments, without a node."""
-    contract = contract_of(task)
-    rest = dict(keywords)
-    _, assumed_options = take_options(contract, len(arguments), rest, OPTION_TYPES, "")
-    check_arguments(contract, encode_arguments(contract, arguments, rest, assumed_options))
-
-
-def _check_priority(priority: int) -> None:
-    if not isinstance(priority, int) or isinstance(priority, bool):
-        raise TypeError(f"priority must be an integer, got {priority!r}")
-    if abs(priority) > limits.TASK_PRIORITY_MAX:
-        raise ValueError(
-            f"priority must be between -{limits.TASK_PRIORITY_MAX} and "
-            f"{limits.TASK_PRIORITY_MAX}, got {priority}"
-        )
-
-
-def _as_list(after: Iterable[TaskHandle[Any] | str]) -> list[TaskHandle[Any] | str]:
-    if isinstance(after, str) or not isinstance(after, Iterable):
-        raise TypeError(f"after must be a list of task handles or IDs, got {quoted(after)}")
-    return list(after)
-
-
-def _references_to(after: Iterable[TaskHandle[Any] | str]) -> tuple[TaskReference, ...]:
-    references: OrderedSet[TaskReference] = OrderedSet()
-    for each in map(handle_of, _as_list(after)):
-        if isinstance(each, TaskHandle):
-            references.add(each._reference)
-        elif isinstance(each, str):
-            _check_id(each)
-            references.add(TaskReference(each))
-        else:
-            raise TypeError(f"after must be a list of task handles or IDs, but contains {each!r}")
-    unique = tuple(references)
-    if len(unique) > limits.TASK_DEPENDENCIES_MAX or len(encode(unique)) > DEPENDENCY_BYTES_MAX:
-        raise LimitError(
-            f"a task can have {limits.TASK_DEPENDENCIES_MAX} dependencies, whose IDs and names "
-            f"take at most {DEPENDENCY_BYTES_MAX} bytes; group them behind intermediate tasks",
-            reason="count",
-        )
-    return unique
-
-
-def _states_among(states: tuple[TaskState, ...], chosen: TaskState | None) -> tuple[TaskState, ...]:
-    if chosen is None:
-        return states
-    if chosen not in states:
-        raise ValueError(f"state must be one of {', '.join(states)}, got {quoted(chosen)}")
-    return (chosen,)
-
-
-def _name_of(task: Callable[..., Any] | str | None) -> str | None:
-    if task is None:
-        return None
-    if not isinstance(task, str):
-        return contract_of(task).name
-    check_task_name(task)
-    if "." not in task or len(task) > limits.ENDPOINT_LENGTH:
-        raise ValueError(f"expected a task name of the form service.function, got {quoted(task)}")
-    return task
-
-
-def _check_id(id: str) -> None:
-    require_str("id", id)
-    if not 0 < len(id) <= limits.TASK_ID_LENGTH or not id.isprintable():
-        raise ValueError(
-            f"a task ID must have 1 to {limits.TASK_ID_LENGTH} printable characters, "
-            f"got {quoted(id)}"
-        )

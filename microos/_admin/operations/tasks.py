@@ -386,7 +386,7 @@ async def _change(
     node: Node, action: Action, id: str, name: str, timeout: float
 ) -> microos.task.TaskStatus:
     """Change a task, and return the status that it had before."""
-    from microos.task._tasks import STATES_BY_ACTION
+    from microos.task._client.bulk import STATES_BY_ACTION
 
     status = await _handle(node, id, name).status(timeout=timeout)
     handle = _handle(node, id, status.name)
@@ -518,8 +518,9 @@ async def bulk(
         microos task bulk cancel mailer.send_mail queued --yes
         microos task bulk retry django.site.mail failed --function app.tasks.send
     """
+    from microos.task._client.bulk import STATES_BY_ACTION
     from microos.task._client.inspector import ListTasks, SelectTasks
-    from microos.task._tasks import STATES_BY_ACTION, change_all
+    from microos.task._tasks import change_all
 
     # A rule that denies changing one task must not be bypassed by changing them all.
     features_of(node).kernel.access.require_scope(f"task.{action}", WRITE)

@@ -24,7 +24,7 @@ from microos.event._topic_handle import Topic, outbox_record
 from microos.task._client.store import TaskStore
 from microos.task._handle import TaskHandle
 from microos.task._records.commands import EnqueueTask
-from microos.task._tasks import build_request, build_requests
+from microos.task._requests import build_request, build_requests
 
 ID_LENGTH = 32
 """The number of hexadecimal digits in a row's ID."""

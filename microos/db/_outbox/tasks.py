@@ -49,7 +49,7 @@ from microos.task._handle import TIMEOUT
 from microos.task._queue.table import RECORD_OVERHEAD
 from microos.task._records.commands import ACCEPTED, NO_ROOM, EnqueueTask
 from microos.task._records.record import TaskReference, UnixTime, check_task_name, task_key
-from microos.task._tasks import enqueue_error
+from microos.task._requests import enqueue_error
 
 BAND_WIDTH = 1 << 32
 

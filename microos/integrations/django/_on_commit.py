@@ -11,7 +11,7 @@ from microos.event._topic_handle import checked_record
 from microos.integrations._frameworks import process_node
 from microos.integrations.django._outbox import opened_node, project_outbox
 from microos.integrations.django._transactions import on_commit_of_all
-from microos.task._tasks import check_call
+from microos.task._requests import check_call
 
 
 def enqueue_on_commit(task: Any, /, *arguments: Any, **keywords: Any) -> None:

@@ -51,7 +51,7 @@ from microos.task._functions.function import (
     task_modules,
 )
 from microos.task._records.record import TaskDetails, service_of
-from microos.task._tasks import wrapping_stub
+from microos.task._requests import wrapping_stub
 
 if django.VERSION >= (6, 0):
     from django.tasks import base, signals

@@ -1,9 +1,10 @@
 """Checks that a function is a task, and encodes the arguments with which it is enqueued."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from microos._base import limits
+from microos._base.failures.excerpts import quoted
 from microos._base.values.secrets import UNKNOWN_SECRET, add_marker, without_marker
 from microos._endpoints.endpoint import Endpoint, TypedContract
 from microos._endpoints.remote import (
@@ -35,6 +36,17 @@ def contract_of(task: object) -> TypedContract:
         raise TypeError(f"{contract.name} is not a task; use node.call(...)")
     check_task_name(contract.name)
     return contract
+
+
+def name_of(task: Callable[..., Any] | str | None) -> str | None:
+    if task is None:
+        return None
+    if not isinstance(task, str):
+        return contract_of(task).name
+    check_task_name(task)
+    if "." not in task or len(task) > limits.ENDPOINT_LENGTH:
+        raise ValueError(f"expected a task name of the form service.function, got {quoted(task)}")
+    return task
 
 
 def encode_task_call(

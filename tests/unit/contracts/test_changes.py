@@ -13,7 +13,7 @@ from microos._contracts.document import DescribedEvent, ServiceContract, format_
 from microos._endpoints.remote import OPTION_TYPES as CALL_OPTIONS
 from microos.service._contract import describe
 from microos.settings import Settings
-from microos.task._tasks import OPTION_TYPES as ENQUEUE_OPTIONS
+from microos.task._requests import OPTION_TYPES as ENQUEUE_OPTIONS
 from tests.support.processes import eventually
 from tests.support.terminal import microos
 from tests.unit.contracts.versions import PRELUDE, run_source

@@ -28,7 +28,7 @@ from microos.task._records.commands import (
     TaskVerdicts,
 )
 from microos.task._records.record import CompensatedTask, event_key, id_of
-from microos.task._tasks import check_call, enqueue_error
+from microos.task._requests import check_call, enqueue_error
 from tests.support.simulator.decorator import seeded_cluster
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.unit.task.driver import NAME, TTL, Driver

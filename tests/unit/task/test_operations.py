@@ -9,7 +9,7 @@ from microos import ConflictError, Service, remote
 from microos._admin.operations import operations
 from microos._admin.registry import AdminCaller
 from microos._base.encoding.jsonable import to_jsonable
-from microos.task._tasks import wrapping_stub
+from microos.task._requests import wrapping_stub
 from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.terminal import microos
 
