@@ -816,6 +816,15 @@ class Lease:
     def lost(self) -> str: ...
     def check(self) -> None: ...
 
+class Lock:
+    def __enter__(self) -> Lease: ...
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None: ...
+
 class Sync:
     def lock(
         self,
@@ -845,15 +854,6 @@ class Sync:
     def leader(self, name: str, *, ttl: float | None = ..., wait: float = ...) -> Lock: ...
     def leader_of(self, name: str) -> LockOwner | None: ...
     def watch_leader(self, name: str) -> Watch[LockOwner | None]: ...
-
-class Lock:
-    def __enter__(self) -> Lease: ...
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None: ...
 
 class CurrentTask:
     id: str

@@ -26,7 +26,7 @@ TIMEOUT = 0.3
 """Seconds to wait for the node. The timeout is short because completion blocks the user's shell."""
 
 LEADERS = "microos.leader"
-"""The lock namespace for leader elections, copied from `sync/_lock.py` to avoid importing trio."""
+"""The lock namespace for leader elections, copied from `sync/_messages.py` to import less."""
 
 RECENT_EVENTS = 100
 """The number of recent events whose topics are suggested."""

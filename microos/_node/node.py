@@ -60,7 +60,7 @@ from microos.router._router import Router
 from microos.router._routes import Routes
 from microos.router._selection import Fallback
 from microos.service._service import Service
-from microos.sync._lock import Sync
+from microos.sync._sync import Sync
 from microos.task._tasks import Tasks
 from microos.trace._traces import TraceExporter, Traces
 

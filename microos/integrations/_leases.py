@@ -22,7 +22,8 @@ from microos._kernel.execution.portal.front_ends import front_ends_of
 from microos._kernel.execution.portal.proxy import handle_of
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError
-from microos.sync._lock import RELEASE_TIMEOUT, RequestLeases
+from microos.sync._lease import RequestLeases
+from microos.sync._lock import RELEASE_TIMEOUT
 
 
 class RequestLocks:

@@ -34,7 +34,7 @@ from microos.integrations._leases import RequestLocks
 from microos.integrations._limits_uri import register_limits_storage
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.sync._lock import current_request
+from microos.sync._lease import current_request
 from microos.trace._instrumentation import instrument
 from microos.trace._web import AsgiTracingMiddleware
 

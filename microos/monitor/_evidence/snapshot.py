@@ -52,8 +52,8 @@ from microos.router._routes import rolled_back
 from microos.router._splits.rollback import Rollback
 from microos.settings import MonitorSettings, SyncSettings
 from microos.sync._ages import LeaseAges
-from microos.sync._lock import Sync
 from microos.sync._messages import LockUsage
+from microos.sync._sync import Sync
 from microos.task._client.inspector import TaskInspector, TaskReading
 
 RECENT_WINDOW = 600.0

@@ -27,7 +27,7 @@ from microos._base.values.times import to_datetime
 from microos._endpoints.endpoint import Endpoint
 from microos.errors import LimitError, UnavailableError, UncertainError
 from microos.sync._leader_task import BoundLeaderTask, LeaderTask
-from microos.sync._lock import Lease
+from microos.sync._lease import Lease
 from microos.task._client.inspector import TaskInspector
 from microos.task._functions.function import takes_tick
 from microos.task._queue.schedules import ScheduleRecord

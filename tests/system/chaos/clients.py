@@ -35,7 +35,7 @@ from microos.errors import (
     UncertainError,
 )
 from microos.kv._bucket import Bucket
-from microos.sync._lock import Lease
+from microos.sync._lease import Lease
 from microos.task._handle import RESPONSE_GRACE
 from tests.system.chaos.checkers import is_final_failure
 from tests.system.chaos.history import STALL, Operation, Recorder

@@ -11,7 +11,7 @@ from microos._endpoints.remote import contract_of
 from microos._endpoints.types import is_async
 from microos.discovery._record import decode_record
 from microos.service._service import Service, declared_functions, service_records
-from microos.sync._lock import Lease
+from microos.sync._lease import Lease
 from tests.unit.service.contract import Order, Receipt
 
 

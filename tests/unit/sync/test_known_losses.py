@@ -10,7 +10,8 @@ import trio
 
 import microos.testing
 from microos import LeaseLostError, MicroosError, Node, Service, Settings, aio
-from microos.sync._lock import Lease, Lock, set_holder
+from microos.sync._lease import Lease
+from microos.sync._lock import Lock, set_holder
 from microos.testing._sim.process import SimulatedProcess
 from tests.support.seeds import current_seed
 from tests.support.simulator.application import SimulatedApplication

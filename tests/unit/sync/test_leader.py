@@ -12,7 +12,7 @@ from microos._kernel.execution.current_node import current_node
 from microos.errors import UnavailableError
 from microos.service._service import Service
 from microos.settings import Settings
-from microos.sync._lock import Lease
+from microos.sync._lease import Lease
 from microos.testing._sim.clock import MachineClock
 from microos.testing._sim.simulation import SECOND
 from tests.support.log_events import is_logged

@@ -12,7 +12,7 @@ from microos._kernel.execution.portal.portal import Portal
 from microos._kernel.execution.portal.proxy import Adapter
 from microos._kernel.execution.portal.threads import BlockingFrontEnd
 from microos.event._record import PARTITIONS, key_hash
-from microos.sync._lock import Lease
+from microos.sync._lease import Lease
 from tests.support.log_events import logged_fields
 from tests.support.scenarios.clients import start_client
 from tests.support.simulator.application import FrontEnd, SimulatedApplication

@@ -21,7 +21,7 @@ from microos.errors import (
     RejectedError,
     UnavailableError,
 )
-from microos.sync._lock import Lease
+from microos.sync._lease import Lease
 from microos.testing._sim.process import SimulatedProcess
 from microos.testing._sim.simulation import exponential
 from tests.support.simulator.layer import Layer

@@ -36,7 +36,7 @@ from microos.discovery._instance import Instance
 from microos.errors import MicroosError, NoQuorumError
 from microos.kv._caching.cached import cached
 from microos.service._service import Service
-from microos.sync._lock import Lease
+from microos.sync._lease import Lease
 from microos.testing._sim.simulation import MILLISECOND, SECOND, Simulation, exponential
 from tests.support.simulator.application import ApplicationProcess
 from tests.support.simulator.layer import SERVED_AT_THE_END, Layer
