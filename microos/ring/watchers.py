@@ -19,7 +19,11 @@ from microos._base import limits
 from microos._base.ordered_set import OrderedSet
 from microos._base.types import NodeId
 from microos.ring.deadlines import DeadlineQueue
-from microos.ring.messages import PollKeysRequest, ReplicaCode, WatchKeysRequest
+from microos.ring.effects import DeferredResponse
+from microos.ring.entry import HEADER_SIZE
+from microos.ring.messages import KeyChangesResponse, PollKeysRequest, ReplicaCode, WatchKeysRequest
+from microos.ring.replica import Replica
+from microos.ring.version_clock import VersionClock
 
 POLL_SECONDS = 5.0
 """The maximum number of seconds that a poll waits for a change."""
@@ -203,3 +207,73 @@ class ChangeStreamTable:
         assert self._count == sum(map(len, self._by_name.values())) <= limits.KV_WATCHERS_MAX
         assert all(stream.changed.keys() <= stream.slots.keys() for stream in streams)
         assert len(self._timers) <= len(streams)
+
+
+class WatchResponder:
+    """Serves watch requests and polls, with the changes in this owner's replicas.
+
+    Args:
+        responses: Where to add each deferred response, with its handle.
+    """
+
+    def __init__(
+        self,
+        watchers: ChangeStreamTable,
+        replica: Replica,
+        stamps: VersionClock,
+        responses: list[DeferredResponse],
+    ) -> None:
+        self._watchers = watchers
+        self._replica = replica
+        self._stamps = stamps
+        self._responses = responses
+
+    def serve(
+        self, request: WatchKeysRequest | PollKeysRequest, sender: NodeId, now: float, handle: int
+    ) -> KeyChangesResponse | None:
+        """Update the sender's change stream, or defer a long poll until a watched key changes."""
+        self._stamps.observe(request.stamp, now)
+        if request.boot != self._replica.me.boot:
+            code = ReplicaCode.WRONG_BOOT
+        elif isinstance(request, WatchKeysRequest):
+            code = self._watchers.update(sender, request, now)
+        elif self._watchers.poll(sender, request, handle, now):
+            return None
+        else:
+            code = ReplicaCode.REJECTED
+        return KeyChangesResponse(code, self._replica.ring.revision, self._stamps.peek(now))
+
+    def respond_to_polls(self, now: float) -> None:
+        """Respond to the polls that have changes to report or have timed out."""
+        store = self._replica.store
+        changed = store.changed
+        store.changed = OrderedSet()
+        self._watchers.notify(changed)
+        for poll in self._watchers.take(now):
+            heads = self._heads_of(poll.keys, now)
+            response = KeyChangesResponse(
+                ReplicaCode.OK,
+                self._replica.ring.revision,
+                self._stamps.peek(now),
+                heads,
+                poll.updates,
+                poll.is_complete,
+            )
+            self._responses.append((poll.handle, response))
+
+    def _heads_of(
+        self, keys: list[tuple[int, bytes]], now: float
+    ) -> tuple[tuple[bytes, bytes | None], ...]:
+        """Return each watched key's name and header, or None for the header of an absent key."""
+        now_ms = int(now * 1000.0)
+        heads: list[tuple[bytes, bytes | None]] = []
+        for slot, name in keys:
+            entry = self._replica.store.get(slot, name, now_ms)
+            if entry is not None:
+                heads.append((name, entry[:HEADER_SIZE]))
+            elif slot in self._replica.synced:
+                heads.append((name, None))
+            else:
+                # On an out-of-sync replica, a missing key may simply not have arrived yet.
+                self._watchers.defer(name, now)
+        return tuple(heads)

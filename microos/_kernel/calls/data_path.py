@@ -36,7 +36,7 @@ from microos._kernel.net.data_connection import DataConnection
 from microos._kernel.net.links import LinkManager
 from microos._kernel.net.wire import Channel
 from microos.errors import MicroosError, NoQuorumError, UncertainError
-from microos.ring.core import RingRequestFailed, SendRingRequest
+from microos.ring.effects import RingRequestFailed, SendRingRequest
 from microos.rpc.messages import INTERNAL_PREFIX, ResponseFrame
 
 DIAL_INTERVAL = 1.0

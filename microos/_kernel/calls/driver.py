@@ -61,7 +61,7 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.ring.core import SendRingRequest
+from microos.ring.effects import SendRingRequest
 from microos.rpc.core import RpcConnection
 from microos.rpc.effects import NO_EFFECTS, CallArrived, CallCancelled, CallFailed, CallSent, Event
 from microos.rpc.failure import attach_load

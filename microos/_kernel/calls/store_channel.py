@@ -20,7 +20,7 @@ from microos._kernel.calls.peer import CallPeer
 from microos._kernel.calls.store_connection import RequestCallback, RingServer, StoreConnection
 from microos._kernel.execution.scheduler import Scheduler
 from microos._kernel.net.wire import Channel
-from microos.ring.core import RingRequestFailed, SendRingRequest
+from microos.ring.effects import RingRequestFailed, SendRingRequest
 
 STORE = "microos.kv"
 """The name under which a data path looks up and dials its connections for the store."""

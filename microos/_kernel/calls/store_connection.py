@@ -33,7 +33,7 @@ from microos._base import limits
 from microos._base.encoding.codec import encode
 from microos._base.types import NodeId
 from microos.errors import RemoteProtocolError
-from microos.ring.core import RingRequestFailed, RingResponseReceived, SendRingRequest
+from microos.ring.effects import RingRequestFailed, RingResponseReceived, SendRingRequest
 from microos.ring.messages import (
     AnyRingResponse,
     EnvelopeChunk,

@@ -31,7 +31,8 @@ from microos.errors import (
     UncertainError,
 )
 from microos.kv._memory.mirror import KeyMirror
-from microos.ring.core import StoreCore, StoreEffects
+from microos.ring.core import StoreCore
+from microos.ring.effects import StoreEffects
 
 TIMELINE_REPLACED = (
     "the cluster's history was replaced while the operation was in flight; retry the operation"

@@ -50,12 +50,8 @@ from microos.kv._memory.mirror import KeyMirror
 from microos.kv._memory.mirror_reader import MirrorReader
 from microos.kv._memory.path_store import WRITER_BYTES, PathStore, StoreStatus
 from microos.kv._memory.watches import KeyWatches
-from microos.ring.core import (
-    LiveMembersChanged,
-    RingChanged,
-    StoreCore,
-    StoreEffects,
-)
+from microos.ring.core import StoreCore
+from microos.ring.effects import LiveMembersChanged, RingChanged, StoreEffects
 from microos.ring.epochs import has_saved_owner
 from microos.ring.messages import (
     AnyRingResponse,

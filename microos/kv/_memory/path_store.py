@@ -20,7 +20,8 @@ from microos._base.timing.alarm import TimerAlarm
 from microos._base.types import NodeId
 from microos._kernel.calls.data_path import DataPath
 from microos.kv._memory.coordinator import TIMELINE_REPLACED, StoreCoordinator, stopped_error
-from microos.ring.core import LiveMembersChanged, RingChanged, StoreCore
+from microos.ring.core import StoreCore
+from microos.ring.effects import LiveMembersChanged, RingChanged
 from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner, Ring
 

@@ -58,10 +58,10 @@ async def _freeze(kernel: Kernel, driver: StoreDriver, deadline: float) -> None:
     # A client can repeat a write that we turn away, but not one that we leave unanswered.
     clock = kernel.runtime.clock
     core = driver.core
-    core.is_closing = True
+    core.coordinator.is_closing = True
     now = clock.now()
     with clock.timeout(min(kernel.settings.kv.timeout, (deadline - now) / 2)):
-        while core.is_coordinating:
+        while core.coordinator.is_coordinating:
             await clock.sleep(POLL_INTERVAL)
     core.replica.is_frozen = True
 

@@ -31,7 +31,8 @@ from microos._base.ordered_set import OrderedSet
 from microos._base.timing.backoff import Backoff
 from microos._base.timing.clock import Clock
 from microos._kernel.calls.store_connection import RequestCallback, RequestOutcome
-from microos.ring.core import RingResponseReceived, SendRingRequest, StoreCore
+from microos.ring.core import StoreCore
+from microos.ring.effects import RingResponseReceived, SendRingRequest
 from microos.ring.entry import is_newer, is_tombstone
 from microos.ring.messages import (
     KeyChangesResponse,

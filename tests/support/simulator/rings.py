@@ -13,7 +13,7 @@ from unittest.mock import patch
 from microos._base.types import Revision
 from microos._kernel.ownership import state_machine as ring_ownership
 from microos._kernel.ownership.state_machine import OwnershipStateMachine
-from microos.ring.core import RingChanged
+from microos.ring.effects import RingChanged
 from microos.ring.epochs import (
     RingCommand,
     RingState,

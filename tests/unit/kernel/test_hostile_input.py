@@ -46,7 +46,7 @@ from microos.metrics._history import HistoryQuery as LogQuery
 from microos.raft.entry import Configuration, InitialCluster, LogCommand, SnapshotMark
 from microos.raft.messages import InstallSnapshot, Message, ProposeRequest, pack_for_epoch
 from microos.raft.sessions import ExpireSessions
-from microos.ring.core import RingChanged
+from microos.ring.effects import RingChanged
 from microos.ring.messages import StoreFrame
 from microos.ring.reports import InSyncReport
 from microos.rpc.messages import CallFrame

@@ -40,7 +40,8 @@ from microos.kv._durable.state_machine import DurableNames
 from microos.kv._kv import Kv
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.losses import DataLossStateMachine
-from microos.ring.core import RingChanged, StoreCore
+from microos.ring.core import StoreCore
+from microos.ring.effects import RingChanged
 from microos.ring.version_clock import STAMP_MAX
 from microos.settings import KvSettings
 from tests.unit.ring.log import Log, owner

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from microos._base.encoding.codec import encode
-from microos.ring.core import SendRingRequest
+from microos.ring.effects import SendRingRequest
 from tests.unit.ring.harness import Harness, asks_for_clock
 
 Filter = Callable[[str, SendRingRequest], bool]

@@ -7,13 +7,13 @@ from typing import Any
 
 from microos._base.encoding.codec import Decoder
 from microos._base.types import Version
-from microos.ring.core import (
+from microos.ring.core import StoreCore
+from microos.ring.effects import (
     LiveMembersChanged,
     RingChanged,
     RingRequestFailed,
     RingResponseReceived,
     SendRingRequest,
-    StoreCore,
     StoreEffects,
 )
 from microos.ring.entry import pack_entry, version_bytes

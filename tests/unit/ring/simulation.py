@@ -15,13 +15,13 @@ import msgspec
 from microos._base.encoding.codec import encode
 from microos._base.types import BootId, Incarnation, NodeId, Revision, Version
 from microos.errors import ConflictError, MicroosError, UnavailableError
-from microos.ring.core import (
+from microos.ring.core import StoreCore
+from microos.ring.effects import (
     LiveMembersChanged,
     RingChanged,
     RingRequestFailed,
     RingResponseReceived,
     SendRingRequest,
-    StoreCore,
 )
 from microos.ring.entry import is_tombstone, name_of, value_of, version_to_int, visible_version_of
 from microos.ring.epochs import RingCommandResult, RingState, apply

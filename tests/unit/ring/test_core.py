@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from microos._base.types import BootId, NodeId, Version
 from microos.errors import ConflictError, MicroosError, NoQuorumError, UncertainError
-from microos.ring.core import LiveMembersChanged, RingChanged, RingResponseReceived, StoreCore
+from microos.ring.core import StoreCore
+from microos.ring.effects import LiveMembersChanged, RingChanged, RingResponseReceived
 from microos.ring.entry import is_tombstone
 from microos.ring.messages import KeyWriteRequest, MultiWriteResponse, ReplicaCode, ReplicaResponse
 from microos.ring.ring import ReplicaOwner

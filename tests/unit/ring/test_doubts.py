@@ -5,7 +5,7 @@ import pytest
 from microos._base.encoding.codec import encode
 from microos._base.types import Version
 from microos.errors import UncertainError
-from microos.ring.core import RingChanged, SendRingRequest
+from microos.ring.effects import RingChanged, SendRingRequest
 from microos.ring.entry import version_bytes
 from microos.ring.messages import (
     MultiReadRequest,

@@ -6,7 +6,7 @@ import pytest
 
 from microos._base import limits
 from microos.errors import NoQuorumError, UncertainError
-from microos.ring.core import RingResponseReceived
+from microos.ring.effects import RingResponseReceived
 from microos.ring.entry import (
     CONDITIONAL,
     HEADER_SIZE,

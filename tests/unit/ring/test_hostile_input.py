@@ -8,7 +8,8 @@ import pytest
 from microos._base.encoding.codec import encode
 from microos._base.types import NodeId
 from microos.errors import MicroosError, RemoteProtocolError
-from microos.ring.core import RingRequestFailed, RingResponseReceived, StoreCore
+from microos.ring.core import StoreCore
+from microos.ring.effects import RingRequestFailed, RingResponseReceived
 from microos.ring.entry import pack_entry, version_bytes
 from microos.ring.messages import (
     AnyRingRequest,

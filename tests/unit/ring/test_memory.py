@@ -6,7 +6,8 @@ import pytest
 
 from microos._base.encoding.codec import encode
 from microos._base.types import BootId, NodeId
-from microos.ring.core import LiveMembersChanged, RingChanged, RingResponseReceived, StoreCore
+from microos.ring.core import StoreCore
+from microos.ring.effects import LiveMembersChanged, RingChanged, RingResponseReceived
 from microos.ring.entry import name_of
 from microos.ring.ring import seed_of, slot_of
 from microos.settings import KvSettings

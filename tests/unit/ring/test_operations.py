@@ -11,7 +11,7 @@ from microos._base.encoding.codec import encode
 from microos._base.types import Version
 from microos.errors import ConflictError, NoQuorumError, OverloadedError, UncertainError
 from microos.ring.conditional_write import UPDATE_HOLD
-from microos.ring.core import RingRequestFailed
+from microos.ring.effects import RingRequestFailed
 from microos.ring.entry import (
     CONDITIONAL,
     HEADER_SIZE,
@@ -885,7 +885,7 @@ def test_finished_and_cancelled_operations_leave_no_state(
     core = harness.core
     assert core.in_flight == 0
     assert not any(isinstance(target, RingOperation) for target, _, _ in core._outstanding.values())
-    for left in (core._queues.numbers, core._handles, core._armed):
+    for left in (core.coordinator.queues.numbers, core.coordinator.handles, core._armed):
         assert not left
 
 

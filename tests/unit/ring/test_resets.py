@@ -2,7 +2,7 @@
 
 import pytest
 
-from microos.ring.core import RingChanged
+from microos.ring.effects import RingChanged
 from microos.ring.epochs import FenceSlots
 from microos.ring.messages import (
     KeyWriteRequest,

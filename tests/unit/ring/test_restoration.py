@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from microos._base.types import BootId, Revision
-from microos.ring.core import RingChanged
+from microos.ring.effects import RingChanged
 from microos.ring.entry import version_bytes
 from microos.ring.epochs import (
     DecommissionOwners,

@@ -10,7 +10,8 @@ from microos._base.timing.hlc import COUNTER_BITS
 from microos._base.types import Version
 from microos.errors import LimitError, NoQuorumError, UncertainError
 from microos.kv._arguments import validate_version
-from microos.ring.core import RingChanged, RingRequestFailed, StoreCore
+from microos.ring.core import StoreCore
+from microos.ring.effects import RingChanged, RingRequestFailed
 from microos.ring.entry import VERSION_SIZE, value_of
 from microos.ring.increment import CounterValue
 from microos.ring.messages import Increment, ReplicaCode

@@ -3,7 +3,8 @@
 import random
 
 from microos._base.types import BootId, Incarnation, NodeId
-from microos.ring.core import LiveMembersChanged, RingChanged, StoreCore
+from microos.ring.core import StoreCore
+from microos.ring.effects import LiveMembersChanged, RingChanged
 from microos.ring.reports import RingMemberView
 from microos.ring.ring import SLOTS, ReplicaOwner
 from tests.unit.ring.log import Log, owner

@@ -13,7 +13,7 @@ from microos._base import limits
 from microos._base.types import NodeId
 from microos._kernel.calls.store_connection import RequestOutcome, RingServer, StoreConnection
 from microos._kernel.net.wire import BODY_MAX, Channel
-from microos.ring.core import RingRequestFailed, RingResponseReceived, SendRingRequest
+from microos.ring.effects import RingRequestFailed, RingResponseReceived, SendRingRequest
 from microos.ring.entry import NO_VERSION, pack_entry
 from microos.ring.messages import KeyWriteRequest, ReplicaResponse, RingRequest
 from tests.unit.ring.log import owner
