@@ -159,7 +159,7 @@ def test_a_url_can_require_tls(cassandra: str) -> None:
 
 @pytest.mark.parametrize("kind", ["cassandra", "opensearch", "elasticsearch"])
 def test_a_missing_driver_is_reported(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, f"microos.db._{kind}", raising=False)
+    monkeypatch.delitem(sys.modules, f"microos.db._backends.{kind}", raising=False)
     monkeypatch.setitem(sys.modules, {"opensearch": "opensearchpy"}.get(kind, kind), None)
     with pytest.raises(ImportError, match=f"the `{kind}` extra; run pip install"):
         open_backend(f"{kind}://db/shop", 1)
