@@ -53,7 +53,7 @@ class SavedReplicas(msgspec.Struct, frozen=True, array_like=True):
     """Its version clock, which no ballot that it has promised exceeds."""
     in_doubt: tuple[tuple[int, bytes], ...] = ()
     """The slot and name of each key that a fill had left in doubt (`promises.py`)."""
-    perishable_floors: dict[int, bytes] = {}
+    perishable_floors: tuple[tuple[int, bytes], ...] = ()
     """The highest ballot that may have read a perishable value, for each slot that has one."""
 
     def is_in_sync(self, slot: int, ring: Ring) -> bool:

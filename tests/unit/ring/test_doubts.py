@@ -2,7 +2,7 @@
 
 import pytest
 
-from microos._base.encoding.codec import encode
+from microos._base.encoding.codec import Decoder, encode
 from microos._base.types import Version
 from microos.errors import UncertainError
 from microos.ring.effects import RingChanged, SendRingRequest
@@ -14,7 +14,7 @@ from microos.ring.messages import (
     PaxosPrepare,
     StoreTombstonesRequest,
 )
-from microos.ring.mirror import LoadedReplicas
+from microos.ring.mirror import LoadedReplicas, SavedReplicas
 from microos.ring.promises import SLOT_PROMISES_MAX
 from microos.ring.replica import ABSTAINS, ABSTENTION_HEAD, Replica
 from microos.ring.ring import SLOTS
@@ -107,7 +107,8 @@ def successor_of(node: Harness) -> Replica:
     """Return the replica that a graceful restart would leave."""
     replica = node.core.replica
     successor = Replica(replica.me, replica.store, replica.stamps)
-    successor.loaded = LoadedReplicas(replica.store, replica.describe_for_saving(node.now))
+    saved = Decoder(SavedReplicas).decode(encode(replica.describe_for_saving(node.now)))
+    successor.loaded = LoadedReplicas(replica.store, saved)
     successor.change_ring(replica.ring)
     return successor
 
