@@ -106,5 +106,5 @@ def restore(target: CommandTarget, file: Path, yes: bool, **options: Any) -> Non
         # Only a node can decrypt the file, and so tell its date and what it lacks.
         confirm(", and ".join(upload(is_preview=True)["notices"]))
     result = upload(is_preview=False)
-    lines = [f"restored from {file}", *result.get("notices", ())]
+    lines = [f"restored from {file}", *result["notices"]]
     target.show({"file": str(file), "bytes": len(data), **result}, *lines)

@@ -22,7 +22,7 @@ from microos._cli import completion
 from microos._cli.derived import custom, nonempty, word_type
 from microos._cli.process_tree import TERMINATE_TIMEOUT, ProcessTree, guarded_tree
 from microos._cli.signals import signal_handlers
-from microos._cli.target import CommandTarget, Duration, click, without_defaults, write
+from microos._cli.target import CommandTarget, Duration, click, write
 from microos.errors import LeaseLostError, MicroosError
 
 SIGNALS = (SIGTERM, SIGHUP, SIGQUIT, SIGINT)
@@ -102,7 +102,7 @@ def hold(
         LeaseLostError, UnavailableError: If the lock was lost and the command was terminated.
     """
     options |= {"host": os.uname().nodename, "pid": os.getpid()}
-    with client.stream("lock", name=name, **without_defaults("lock", options)) as stream:
+    with client.stream("lock", name=name, **options) as stream:
         # The stream's only item is the grant. The lock is then held until the stream ends.
         grant = next(iter(stream), None)
         if grant is not None:

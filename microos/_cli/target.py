@@ -83,7 +83,7 @@ class CommandTarget(NamedTuple):
     def call(self, name: str, /, **arguments: Any) -> Any:
         """Return the result of an admin operation."""
         with self.client() as client:
-            return client.call(name, **without_defaults(name, arguments))
+            return client.call(name, **arguments)
 
     def run(self, name: str, /, **arguments: Any) -> Any:
         """Print and return the result of an admin operation, or print the items of a stream."""
@@ -91,10 +91,7 @@ class CommandTarget(NamedTuple):
             result = self.call(name, **arguments)
             self.render(name, result, **arguments)
             return result
-        with (
-            self.client() as client,
-            client.stream(name, **without_defaults(name, arguments)) as items,
-        ):
+        with self.client() as client, client.stream(name, **arguments) as items:
             for item in items:
                 self.render(name, item, **arguments)
 
@@ -172,14 +169,6 @@ def defaults(name: str) -> dict[str, Any]:
     """Return the default arguments of an admin operation."""
     parameters = operations()[name].parameters.values()
     return {each.name: each.default for each in parameters if each.default is not REQUIRED}
-
-
-def without_defaults(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Omit arguments that equal their defaults, so that older nodes don't see unknown options."""
-    default_of = defaults(name)
-    return {
-        key: value for key, value in arguments.items() if value != default_of.get(key, REQUIRED)
-    }
 
 
 def write(output: Output) -> None:

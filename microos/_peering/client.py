@@ -336,8 +336,8 @@ class CallClient(RemoteCluster):
         connection.close()
         if websocket is not None and websocket.media_type == MEDIA_TYPE:
             self._body_of(websocket, host)  # A node has declined, and this raises its reason.
-        # A status such as 403 could be from a proxy, an unrelated server, a node of 0.6, or an
-        # ASGI server that doesn't let our node explain itself. A plain request tells them apart.
+        # A status such as 403 could be from a proxy, an unrelated server, or an ASGI server that
+        # doesn't let our node explain itself. A plain request tells them apart.
         url = self._url_of(connection)
         try:
             connection = await self._http.connect(url, CONNECT_TIMEOUT)

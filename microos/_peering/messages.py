@@ -30,7 +30,7 @@ from microos.event._topic import matches_any
 from microos.rpc.messages import SPAN_BYTES, Count, Endpoint, Metadata
 
 PROTOCOL = 1
-"""Raise this when an importer has to tell that its provider is too old. 0.6 counts as 0."""
+"""Raise this when an importer has to tell that its provider is too old. 0.7 requires 1."""
 
 PATH = "/api/v1/peering"
 SOCKET = "calls"
@@ -111,11 +111,11 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
     """The requested services, except for those that aren't exported."""
     topics: tuple[str, ...]
     """Likewise, the requested topic patterns."""
-    has_leader: bool = True
+    has_leader: bool
     """If not, the node may be cut off from instances that other nodes can reach."""
-    has_kafka: bool = False
+    has_kafka: bool
     """Whether the cluster's topics are in Kafka, so that it can't export any."""
-    protocol: int = 0
+    protocol: int
     """The provider's `PROTOCOL`."""
 
 

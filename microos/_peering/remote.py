@@ -16,7 +16,7 @@ from microos._kernel.net.http_client import (
     HttpResponse,
 )
 from microos._peering.checks import IN_KAFKA
-from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, PROTOCOL, Catalog, CatalogRequest
+from microos._peering.messages import BODY_MAX, MEDIA_TYPE, PATH, Catalog, CatalogRequest
 from microos._peering.state_machine import Peering
 from microos.errors import (
     LimitError,
@@ -71,11 +71,6 @@ class RemoteCluster:
             request = self._catalog_request()
             body = await self.post(connection, "catalog", request, CATALOG_TIMEOUT, CATALOG_MAX)
             catalog = self._catalog_in(body)
-            if catalog.protocol < PROTOCOL:
-                raise UnavailableError(
-                    f"cluster {self._peering.name!r} runs microos 0.6, which can't say where to "
-                    "continue copying its events; upgrade that cluster"
-                )
         except UnavailableError, UncertainError:
             self.try_next_url()
             raise
@@ -164,11 +159,6 @@ class RemoteCluster:
             with self.decoding():
                 failure = _decode_failure(response.body[: limits.RPC_FRAME_MAX])
             message = f"cluster {name!r} refused the request: {failure.message[:MESSAGE_LENGTH]!r}"
-            if status == HTTPStatus.BAD_REQUEST and failure.reason == "unknown_endpoint":
-                message = (  # It doesn't know the action `SOCKET`.
-                    f"cluster {name!r}: {host} runs microos 0.6, which can't take calls over a "
-                    "WebSocket; upgrade that cluster"
-                )
             if failure.error == OverloadedError.__name__:  # This mustn't open a circuit.
                 raise OverloadedError(message, reason="shed")
             raise UnavailableError(message, reason="connection_lost")

@@ -12,7 +12,7 @@ import trio
 
 from microos._base import limits
 from microos._base.concurrency.task_pool import TaskPool
-from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.codec import encode
 from microos._base.ordered_set import OrderedSet
 from microos._base.security.scopes import EXPORT_SERVICE
 from microos._kernel.kernel import Kernel
@@ -23,7 +23,6 @@ from microos._peering.messages import (
     SOCKET,
     BodyPart,
     CancelRequest,
-    CatalogRequest,
     GoAway,
 )
 from microos._peering.multiplexer import Multiplexer
@@ -42,17 +41,7 @@ CHECK_INTERVAL = 1.0
 GO_AWAY_GRACE = 2.0
 """Seconds after `GoAway` in which we still take the calls that were on their way."""
 
-OUTDATED = rejection(
-    RejectedError(
-        "your cluster runs microos 0.6, which sends calls as POST requests, but this one only "
-        "takes them over a WebSocket; upgrade your cluster"
-    )
-)
-"""The response to an importer of 0.6."""
-
 _STOPPING = rejection(UnavailableError("this node is stopping"))
-
-_decode_catalog: Decoder[CatalogRequest] = Decoder(CatalogRequest)
 
 
 class PeeringServer:
@@ -71,15 +60,11 @@ class PeeringServer:
 
         The action `SOCKET` only returns the name of the caller's account, if it may connect.
         """
-        if action == "call":
-            return OUTDATED
+        if action == "call":  # A POST only reads, so a stopping node needn't wait for it.
+            return rejection(RejectedError("calls are only taken over a WebSocket"))
         if action == SOCKET and self._is_stopping:
             return _STOPPING
-        response = await self._exports.respond(action, authorization, body)
-        # Only 0.6 asks for services in a POST. If it got them, its peering would look healthy.
-        if action == "catalog" and response[0] == HTTPStatus.OK and _decode_catalog(body).services:
-            return OUTDATED
-        return response
+        return await self._exports.respond(action, authorization, body)
 
     @property
     def _is_stopping(self) -> bool:

@@ -19,6 +19,7 @@ from microos._node.internals import features_of
 from microos._peering.messages import (
     MEDIA_TYPE,
     PART_MAX,
+    PROTOCOL,
     BodyPart,
     CallRequest,
     CallResult,
@@ -33,7 +34,6 @@ from microos.discovery._record import EndpointOptions
 from microos.event._cloud_events import to_json
 from microos.event._log.commands import CopyOffset
 from microos.event._record import FAILED_GROUP, EventRecord
-from microos.rpc.failure import error_to_frame
 from microos.rpc.messages import ErrorSubclass, FailureFrame
 from tests.support.simulator.http_server import ReceivedRequest, SimulatedHttpServer
 from tests.support.tuning import set_limits
@@ -225,7 +225,7 @@ class HostileProvider:
         websocket = await WebSocket.accept(request.stream, request.path, request.headers)
         service = ExportedService("passing", {"quote": EndpointOptions()})
         services = {"rate": service, "bank": service}
-        catalog = encode(Catalog("x", services, ("order.*",), self.has_leader))
+        catalog = encode(Catalog("x", services, ("order.*",), self.has_leader, False, PROTOCOL))
         while True:
             for frame in msgspec.msgpack.decode(await websocket.receive(), type=list[SocketFrame]):
                 if not isinstance(frame, BodyPart):
@@ -292,8 +292,6 @@ def test_a_bad_response_fails_the_call_and_nothing_is_sent_twice(case: str, seed
     scenario()
 
 
-NO_SUCH_ACTION = error_to_frame(1, microos.RejectedError("no", reason="unknown_endpoint"), None)
-
 BAD_UPGRADES = {
     "502": (response(b"", 502, "text/html"), None, "status 502; check its proxy and nodes"),
     "503": (response(b"", 503, "text/html"), None, "status 503; check its proxy and nodes"),
@@ -303,7 +301,6 @@ BAD_UPGRADES = {
     "denied": (response(b"", 403, "text/html"), response(b""), "WebSocket got status 403.*proxy"),
     "garbage": (b"hello\r\n\r\n", response(b""), "WebSocket got no valid response"),
     "false 101": (b"HTTP/1.1 101 X\r\n\r\n", response(b""), "WebSocket got no valid response"),
-    "0.6": (response(b"", 405, "text/html"), response(encode(NO_SUCH_ACTION), 400), "microos 0.6"),
 }
 
 
@@ -404,7 +401,7 @@ def test_a_provider_cannot_make_its_importer_poll_nonstop(batch: Any, seed: int)
     scenario()
 
 
-def test_a_provider_of_topics_that_runs_0_6_is_named_as_such(seed: int) -> None:
+def test_a_provider_whose_catalog_is_incomplete_is_not_added(seed: int) -> None:
     async def respond(request: ReceivedRequest) -> bytes:
         return response(encode(["x", {}, ["order.*"], True]))
 
@@ -412,7 +409,7 @@ def test_a_provider_of_topics_that_runs_0_6_is_named_as_such(seed: int) -> None:
     async def scenario(nodes: testing.Cluster) -> None:
         server = await SimulatedHttpServer(nodes, "10.9.0.1", respond).start()
         imported: Any = {"urls": [server.url], "topics": ["order.*"], "credential": "eu:secret"}
-        with pytest.raises(microos.RejectedError, match=r"runs microos 0\.6"):
+        with pytest.raises(microos.RejectedError, match="invalid response"):
             await nodes.ask(0, "peering.add", name="us", allow_http=True, **imported)
 
     scenario()

@@ -371,8 +371,8 @@ def test_following_logs_neither_skips_new_lines_nor_prints_older_ones(
 
     stored = [line(1, "b"), line(2, "a"), line(3, "a")]
 
-    def call(_: str, *, limit: int, since: float = 0.0, after: Any = None) -> Any:
-        new = [each for each in stored if each["time"] > (after or {}).get(each["node"], since)]
+    def call(_: str, *, limit: int, since: float | None, after: Any, **__: Any) -> Any:
+        new = [each for each in stored if each["time"] > after.get(each["node"], since or 0)]
         stored.extend(line(len(stored) + 1, "a") for _ in range(3))
         return {"lines": new[-limit:], "missing": []}
 

@@ -3,10 +3,7 @@
 import io
 import os
 import sys
-from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
@@ -14,7 +11,6 @@ import pytest
 from microos._cli.commands import run
 from microos._cli.daemon import main
 from microos._cli.derived import parse_json
-from microos._cli.target import CommandTarget
 
 
 @pytest.mark.parametrize(
@@ -177,28 +173,3 @@ def test_binding_to_a_host_name_is_rejected_with_the_address_to_use(
         "microos-node: bind: expected an IP address, got the hostname 'localhost'; "
         "use 127.0.0.1:0\n"
     )
-
-
-@pytest.mark.parametrize(
-    ("line", "known"),
-    [
-        ("config get a", {"path"}),
-        ("config get a --latest", {"path", "latest"}),
-        ("config set a 1", {"path", "value"}),
-        ("config delete a --yes", {"path"}),
-        ("logs", set()),
-    ],
-)
-def test_options_that_older_nodes_reject_are_sent_only_if_given(
-    line: str, known: set[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sent: list[set[str]] = []
-
-    def call(operation: str, **arguments: Any) -> dict[str, Any]:
-        sent.append({*arguments})
-        return {"path": "a", "value": 1, "version": 1, "lines": [], "missing": []}
-
-    monkeypatch.setattr(CommandTarget, "client", lambda _: nullcontext(SimpleNamespace(call=call)))
-
-    assert run(line.split()) == 0
-    assert sent == [known]

@@ -12,7 +12,6 @@ from microos._node.backup_file import BackupHeader
 from microos._node.internals import features_of
 from microos._peering.exports import Exports
 from microos._peering.messages import EventsRequest
-from microos.errors import MicroosError
 from microos.event._log.commands import CopyEvents, CopyOffset, DiscardChunks
 from microos.event._log.state_machine import EventStateMachine
 from microos.testing import Cluster, Clusters, clusters
@@ -118,19 +117,6 @@ def test_a_read_that_a_restore_interrupts_is_refused(
         status, body = await server.respond("events", authorization, request)
 
         assert (status, b"a backup was restored" in body) == (503, True)
-
-    scenario()
-
-
-def test_a_provider_with_an_older_protocol_is_refused(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("microos._peering.exports.PROTOCOL", 0)
-
-    @clusters({"eu": (1,), "us": (1,)}, seed=seed, backend="trio")
-    async def scenario(world: Clusters) -> None:
-        with pytest.raises(MicroosError, match=r"runs microos 0\.6"):
-            await world.peer("eu", "us", topics=["order.*"])
 
     scenario()
 

@@ -119,7 +119,7 @@ def test_closing_the_connection_cancels_the_call(provider: Any) -> None:
     assert was_cancelled.wait(30)
 
 
-def test_a_post_is_small_and_tells_an_old_importer_to_upgrade(provider: Any) -> None:
+def test_a_post_is_small_and_runs_no_call(provider: Any) -> None:
     app, credential = provider
     name, secret = credential.split(":")
 
@@ -133,7 +133,6 @@ def test_a_post_is_small_and_tells_an_old_importer_to_upgrade(provider: Any) -> 
     status, body = post("catalog", bytes(100_000))
     assert (status, b"exceeds" in body) == (400, True)
 
-    old_poll = encode(CatalogRequest(("rate",), ()))
-    for action, request in (("catalog", old_poll), ("call", b""), ("call", bytes(100_000))):
-        status, body = post(action, request)
-        assert (status, b"runs microos 0.6" in body) == (400, True)
+    request = CallRequest("rate.size", b'["x"]', 60.0, True, False, b"", {})
+    status, body = post("call", encode(request))
+    assert (status, b"WebSocket" in body) == (400, True)
