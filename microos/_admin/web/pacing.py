@@ -54,9 +54,8 @@ _paces: trio.lowlevel.RunVar[dict[str, _Pace]] = trio.lowlevel.RunVar("paces")
 
 async def paced[T](read: Coroutine[Any, Any, T], caller: str, clock: Clock) -> T:
     """Run a read once it is the caller's turn, and charge the caller for its stalls."""
-    paces = _paces.get(None)
-    if paces is None:
-        _paces.set(paces := {})
+    paces = _paces.get({})
+    _paces.set(paces)
     if caller not in paces:
         now = clock.now()
         for name, each in list(paces.items()):

@@ -107,7 +107,7 @@ def successor_of(node: Harness) -> Replica:
     """Return the replica that a graceful restart would leave."""
     replica = node.core.replica
     successor = Replica(replica.me, replica.store, replica.stamps)
-    saved = Decoder(SavedReplicas).decode(encode(replica.describe_for_saving(node.now)))
+    saved = Decoder(SavedReplicas)(encode(replica.describe_for_saving(node.now)))
     successor.loaded = LoadedReplicas(replica.store, saved)
     successor.change_ring(replica.ring)
     return successor
