@@ -23,7 +23,7 @@ from typing import Annotated, Any, Literal, NamedTuple, NotRequired, Optional, U
 from uuid import UUID
 from msgspec import Meta, Struct
 from pydantic import BaseModel, Field
-from typing_extensions import TypedDict
+from typing import TypedDict
 Two = enum.Enum("Two", {"A": "a", "B": "b"})
 Three = enum.Enum("Three", {"X": "a", "Y": "b", "Z": "long"})
 """
