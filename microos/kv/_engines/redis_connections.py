@@ -181,13 +181,20 @@ class RedisConnection(redis.Connection):
 
 
 def _pack(commands: Sequence[Command]) -> bytes:
-    """Encode commands as arrays of strings. redis-py's encoder took a fifth of a round trip."""
+    """Encode commands as arrays of strings.
+
+    redis-py's `pack_commands` adds about a fifth to the CPU time of `get_many` and `put_many`, and
+    a quarter to that of a 10 kB `put`, which it sends in three writes.
+    """
     parts = []
     for command in commands:
         parts.append(b"*%d\r\n" % len(command))
         for argument in command:
             data = argument if isinstance(argument, bytes) else str(argument).encode()
-            parts.append(b"$%d\r\n%b\r\n" % (len(data), data))
+            if len(data) < 16_384:
+                parts.append(b"$%d\r\n%b\r\n" % (len(data), data))
+            else:  # Only an optimization: formatting would copy a large value once more.
+                parts += (b"$%d\r\n" % len(data), data, b"\r\n")
     return b"".join(parts)
 
 
