@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 from microos._admin.web.listener import listen
 from microos._base.concurrency.callbacks import do_nothing
 from microos._base.process import platform
+from microos._base.python.new_types import LazyImport, lazy_package
 from microos._base.telemetry.log_record import record
 from microos._base.types import Address
 from microos._cli import daemon
@@ -433,6 +434,8 @@ def choose_front_end(services: Sequence[Service], middleware: Sequence[Any] = ()
             # Lazy proxies, such as Flask's `request`, raise when an attribute is accessed.
             if issubclass(type(value), ModuleType):
                 imported.add(value.__name__.partition(".")[0])
+            elif type(value) is LazyImport:
+                imported.add(lazy_package(value))
             elif issubclass(type(value), (type, FunctionType)):
                 imported.add(str(value.__module__).partition(".")[0])
     return "trio" if "trio" in imported and "asyncio" not in imported else "asyncio"

@@ -107,7 +107,7 @@ from microos.task._client.assignments import Assignment
 from microos.task._functions.context import AppOrigin, task_caller
 from microos.task._functions.current import running_attempt
 from microos.task._functions.function import BoundTask, task_modules
-from microos.task._functions.loaded_code import only_importing, require_unchanged
+from microos.task._functions.loaded_code import only_importing, pin_lazy_imports, require_unchanged
 from microos.task._workers.attempt import AttemptEnd, AttemptHost, LocalAttempt
 from microos.trace._instrumentation import instrument
 
@@ -698,7 +698,9 @@ def load_application(
         _prepare_imports(application)
         web_apps = [_create_app(origin) for origin in application.origins]
         services = _import_services(application)
-        return LoadedApplication(services, pickle.loads(application.middleware), web_apps)
+        middleware = pickle.loads(application.middleware)
+    pin_lazy_imports()
+    return LoadedApplication(services, middleware, web_apps)
 
 
 def _substitute_lazy_nodes(application: ChildApplication, node_for_lazy: Callable[[], Any]) -> None:

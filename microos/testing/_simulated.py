@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
 from hashlib import sha256
@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 import trio
 
 from microos._base import limits
+from microos._base.python.new_types import resolve_lazy
 from microos._base.python.signatures import signature_of
 from microos._base.security.keyring import format_key
 from microos._kernel.execution.portal.front_ends import AdapterFactory, same_loop_adapter
@@ -315,7 +316,8 @@ def _backend_of(functions: Iterable[Callable[..., Any]]) -> Literal["asyncio", "
 
         for name in _names_in(function.__code__):
             if name in function.__globals__:
-                todo.append(function.__globals__[name])
+                with suppress(ImportError):  # The function may never get to use it.
+                    todo.append(resolve_lazy(function.__globals__[name]))
             elif name == "trio":  # The function imports it locally.
                 return "trio"
     return "asyncio"

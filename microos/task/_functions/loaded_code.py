@@ -5,20 +5,27 @@ Python keeps no record of what it has read, so we hash the files while the appli
 imported. Opening the node would be too late: a lazy node opens at the first request, and
 `gunicorn --preload` forks workers with the old code for as long as it runs.
 
+A `lazy import` reads its files even later, perhaps in the middle of a task. We therefore hash those
+too, and keep the application's in memory, from where a child imports them if they have changed.
+
 Only a file's contents count, so reinstalling or touching it changes nothing.
 """
 
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from glob import glob
-from types import ModuleType
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import spec_from_file_location
+from pathlib import Path
+from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
 from xxhash import xxh3_64_hexdigest
 
 from microos._base.failures.exceptions import is_microos_module
+from microos.task._functions.lazy_imports import find_module, imports_in, pending_imports
 
 HASHED_MAX = 1 << 20
 """How many bytes of a file are hashed along with its size. A compiled library can be huge."""
@@ -51,6 +58,16 @@ _loaded: dict[str, tuple[object, ModuleFile | None]] = {}
 """Each module's `__spec__`, which `importlib.reload` replaces, and its file if that matters."""
 
 
+class _DeferredModule(NamedTuple):
+    file: ModuleFile
+    source: bytes | None
+    """None for a library or a compiled module, which we don't keep."""
+
+
+_deferred: dict[str, _DeferredModule | None] = {}
+"""What each name that a lazy import leads to was when we first saw it. None if it had no file."""
+
+
 def remember_code(importing: str = "") -> None:
     """Hash the modules that are new. Call this while the application is being imported.
 
@@ -65,7 +82,8 @@ def loaded_code() -> dict[str, ModuleFile]:
     """Return the files of the application's modules, and of the libraries that its tasks import."""
     # What the server and the node have imported since then varies from one worker to the next.
     _add_new_modules(with_libraries=False)
-    return {name: file for name, (_, file) in _loaded.copy().items() if file is not None}
+    deferred = {name: each.file for name, each in _deferred.copy().items() if each is not None}
+    return deferred | {name: file for name, (_, file) in _loaded.copy().items() if file is not None}
 
 
 def release_of(code: dict[str, ModuleFile]) -> list[ModuleFile]:
@@ -94,6 +112,15 @@ def only_importing(code: dict[str, ModuleFile]) -> Iterator[None]:
     for name, file in loaded_code().items():
         if name in code and file.digest != code[name].digest:
             raise CodeChanged(file.path)
+    for name, module in _deferred.copy().items():
+        if module is None:  # It may have been deleted.
+            require_unchanged(name, code)
+
+
+def pin_lazy_imports() -> None:
+    """Have the lazy imports of this process and its forks ignore any later change to the files."""
+    if _deferred:
+        sys.meta_path.insert(0, _DeferredFinder())
 
 
 def require_unchanged(name: str, code: dict[str, ModuleFile]) -> None:
@@ -112,20 +139,75 @@ class _ImportGuard:
         require_unchanged(name, self._code)
 
 
+class _DeferredFinder:
+    """Supplies the kept source of a module whose file has changed, and leaves the rest alone."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        module = _deferred.get(name)
+        if module is None or not module.file.has_changed():
+            return None
+        if module.source is None:
+            # This fails the attempt. An `ImportError` could be taken for a missing option.
+            raise RuntimeError(str(CodeChanged(module.file.path)))
+        loader = _KeptSourceLoader(name, module.file.path, module.source)
+        return spec_from_file_location(name, module.file.path, loader=loader)
+
+
+class _KeptSourceLoader(SourceFileLoader):
+    def __init__(self, name: str, path: str, source: bytes) -> None:
+        super().__init__(name, path)
+        self._source = source
+
+    def get_code(self, fullname: str) -> CodeType:
+        return compile(self._source, self.path, "exec", dont_inherit=True)
+
+
 def _add_new_modules(*, with_libraries: bool) -> None:
     """Record the hash of each imported module's file, unless it is already known."""
     for name, module in sys.modules.copy().items():
-        # Our own `task/__init__.py` has the version, and so stands for the rest of microos.
-        is_exempt = name.startswith("microos.") or name.partition(".")[0] in sys.stdlib_module_names
-        if is_exempt or _is_known(name, module):
+        if _is_exempt(name) or _is_known(name, module):
             continue
         attributes = _attributes(module)
         path = attributes.get("__file__")
         if isinstance(path, str) and (with_libraries or not _is_library(name, path)):
             digest = _digest(path)
             file = ModuleFile(os.path.abspath(path), digest) if digest else None
+            deferred = None if name in _loaded else _deferred.get(name)
+            if deferred is not None and deferred.file.path == os.path.abspath(path):
+                file = deferred.file  # The file may have changed since it was imported.
             # `_is_known` uses the spec to notice a module that was imported anew.
             _loaded[name] = attributes.get("__spec__"), file
+    _add_deferred_modules(with_libraries=with_libraries)
+
+
+def _add_deferred_modules(*, with_libraries: bool) -> None:
+    """Record the modules that lazy imports name, and whatever the application's import in turn."""
+    names = pending_imports()
+    for name in names:  # The list grows while we iterate over it.
+        if not name or name in _deferred or name in sys.modules or _is_exempt(name):
+            continue
+        package = name.rpartition(".")[0]
+        names.append(package)
+        spec = find_module(name)
+        if spec is None or not spec.has_location or spec.origin is None:
+            _deferred[name] = None
+            continue
+        is_library = _is_library(name, spec.origin)
+        if is_library and not with_libraries:
+            continue
+        file = ModuleFile(os.path.abspath(spec.origin), _digest(spec.origin))
+        source = None
+        if not is_library and file.path.endswith(".py"):
+            with suppress(OSError):
+                source = Path(file.path).read_bytes()
+                is_package = spec.submodule_search_locations is not None
+                names += imports_in(source, name if is_package else package)
+        _deferred[name] = _DeferredModule(file, source) if file.digest else None
+
+
+def _is_exempt(name: str) -> bool:
+    # Our own `__init__.py` has the version, and so stands for the rest of microos.
+    return name.startswith("microos.") or name.partition(".")[0] in sys.stdlib_module_names
 
 
 def _is_known(name: str, module: object) -> bool:
