@@ -30,6 +30,7 @@ from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, encode, type_name
 from microos._base.failures.exceptions import RESULT_MISMATCH, mark_as_request_error
 from microos._base.failures.excerpts import quoted
+from microos._base.python.new_types import Sentinel
 from microos._base.telemetry.log_record import safe_excerpt
 from microos._base.values import UNTYPED, InvalidValueError, codec_of
 from microos._base.values.writer import Format
@@ -429,6 +430,8 @@ class Endpoint(TypedContract):
             if value is types.OMITTED:
                 continue  # The callee applies its own default, which may be newer than ours.
             is_named = index >= len(arguments)
+            if type(value) is Sentinel and is_named and value is self.parameters[index].default:
+                continue  # It can't be sent, but the callee has the same default.
             try:
                 part = msgspec.Raw(self._codecs[index].encode_argument(value, self.name))
             except InvalidValueError as error:

@@ -25,12 +25,13 @@ from collections.abc import (
     Sequence,
 )
 from types import FunctionType
-from typing import Annotated, Any, NamedTuple, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
 
 import msgspec
 
 from microos._base import limits
 from microos._base.failures.exceptions import is_microos_module
+from microos._base.python.new_types import Sentinel
 from microos._base.python.signatures import signature_of
 from microos._base.values import UNTYPED, codec_of, hints_of
 from microos._base.values.schemas import SharedDefinitions, in_stable_order, is_finite
@@ -147,7 +148,7 @@ def signature(name: str, handler: Handler, *, needs_hints: bool = True) -> Handl
 def _resolve_hints(name: str, handler: Handler) -> dict[str, Any]:
     try:
         return dict(hints_of(handler))
-    except (NameError, AttributeError, SyntaxError, TypeError) as error:
+    except (NameError, AttributeError, SyntaxError, TypeError, ImportError) as error:
         raise TypeError(
             f"{name}: the type hints cannot be resolved: {error}; "
             "define the types at module level, above the handler"
@@ -213,6 +214,11 @@ def _parameter(
             raise TypeError(
                 f"{name}: stream parameter `{parameter.name}` cannot have a default value"
             )
+
+    # In `limit: int | MISSING = MISSING`, the sentinel means that the caller has sent nothing.
+    if type(default) is Sentinel and get_origin(value_type) is Union:
+        members = tuple(each for each in get_args(value_type) if each is not default)
+        value_type = Union[members]  # noqa: UP007 - the members aren't known statically
 
     return HandlerParameter(
         name=parameter.name,
@@ -400,6 +406,8 @@ def _describe_parameters(
 
 def _add_default(name: str, parameter: HandlerParameter, parameter_schema: dict[str, Any]) -> None:
     if parameter.required or parameter.is_stream or not is_finite(parameter.default):
+        return
+    if type(parameter.default) is Sentinel:
         return
     if parameter.field and parameter.field.default_factory:
         return  # Its value may differ each time, but equal signatures must have equal schemas.

@@ -207,6 +207,8 @@ def lookup_field(shape: Shape, name: str) -> tuple[str, Shape | None]:
         for field in member.fields.values():
             if name == field.name or spellings(name) & spellings(field.key):
                 return field.key, field.shape
+        if member.kind == "record" and member.parts:
+            return name, member.parts[0]  # A TypedDict's `extra_items`.
     return name, None if members and all(map(_ignores_unknown_fields, members)) else ANY
 
 

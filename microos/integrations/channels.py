@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 from microos._base.concurrency import shared_state
 from microos._base.python.exports import dir_of_exports
 from microos._base.python.extras import missing_extra
+from microos._base.python.new_types import DICTS
 from microos._base.values import UNTYPED
 from microos._kernel.execution.portal.event_loop import run_from_any_loop
 from microos._kernel.execution.portal.proxy import handle_of
@@ -223,7 +224,7 @@ async def _in_node[T](boxes: Mailboxes, coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def _encode(message: dict[str, Any], failure: str) -> bytes:
-    if not isinstance(message, dict):
+    if not isinstance(message, DICTS):
         raise TypeError(f"{failure}: a message must be a dict, not {type(message).__name__}")
     data = UNTYPED.encode(message, failure)
     if len(data) > mailboxes.MESSAGE_MAX:

@@ -19,6 +19,7 @@ import msgspec
 from microos._base import limits
 from microos._base.addresses.urls import redact_urls
 from microos._base.failures.exceptions import redact_pydantic_input
+from microos._base.python.new_types import DICTS
 from microos._base.telemetry.identity import identity
 from microos._base.telemetry.log_record import (
     LogRecord,
@@ -90,7 +91,7 @@ def message_of(record: logging.LogRecord) -> StructuredMessage:
     message: Any = record.msg
     if isinstance(message, StructuredMessage):
         return message
-    if isinstance(message, dict):  # structlog, with `wrap_for_formatter` as its last processor.
+    if isinstance(message, DICTS):  # structlog, with `wrap_for_formatter` as its last processor.
         fields = {str(key): value for key, value in message.items()}
         return StructuredMessage(str(fields.pop("event", "")), fields)
     extra = {key: value for key, value in vars(record).items() if key not in STANDARD_ATTRIBUTES}

@@ -31,6 +31,7 @@ from tblib import pickling_support  # type: ignore[import-untyped]
 
 from microos._base import limits
 from microos._base.process import platform
+from microos._base.python.new_types import DICTS
 from microos._base.telemetry import sentry
 from microos._base.telemetry.log_record import describe_error
 from microos._base.telemetry.tracebacks import printable_traceback
@@ -250,9 +251,10 @@ def _portable_variables() -> Iterator[tuple[str, object]]:
             continue
         if type(value) in IMMUTABLE or type(value) is UUID:
             yield variable.name, value
-        elif type(value) is dict:
+        elif type(value) in DICTS:
             items = list(value.items())
-            yield variable.name, {k: v for k, v in items if {type(k), type(v)} <= IMMUTABLE}
+            kept = {k: v for k, v in items if {type(k), type(v)} <= IMMUTABLE}
+            yield variable.name, type(value)(kept)
 
 
 @lru_cache(maxsize=1024)
@@ -288,7 +290,7 @@ def _portable_message(record: logging.LogRecord) -> dict[str, object]:
     arguments = record.args or ()
     if isinstance(record.msg, StructuredMessage):
         return {"msg": snapshot_record(record).msg}
-    if isinstance(record.msg, dict) and not arguments:  # structlog
+    if isinstance(record.msg, DICTS) and not arguments:  # structlog
         return {"msg": {str(key): snapshot_value(value) for key, value in record.msg.items()}}
     is_plain = isinstance(arguments, tuple) and all(type(each) in IMMUTABLE for each in arguments)
     if type(record.msg) is str and is_plain:

@@ -28,6 +28,7 @@ import msgspec
 from microos._base import limits
 from microos._base.addresses.urls import redact_urls
 from microos._base.failures.exceptions import redact_pydantic_input
+from microos._base.python.new_types import FrozenDict
 from microos.errors import MicroosError
 
 NAMES_MAX = 4096
@@ -225,6 +226,8 @@ def _room_after(value: Any, room: int, parents: list[Any]) -> int:
         parts = value
     elif issubclass(cls, dict):
         parts = [*dict.keys(value), *dict.values(value)]
+    elif issubclass(cls, FrozenDict):
+        parts = [*FrozenDict.keys(value), *FrozenDict.values(value)]
     elif issubclass(cls, _WRAPPERS) or any(hasattr(cls, name) for name in _MARKS_OF_RECORDS):
         parts = gc.get_referents(value)  # This runs none of the application's code.
     else:

@@ -15,6 +15,7 @@ from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, ENCODE_ERRORS, encode_in_order, type_name
 from microos._base.failures.excerpts import shortened
 from microos._base.python.extras import missing_extra
+from microos._base.python.new_types import Sentinel
 from microos._base.values.columns import ColumnWriter, is_unchanged
 from microos._base.values.errors import SUPPORTED, InvalidValueError, SubstituteError, redact_error
 from microos._base.values.literals import TUPLE_HEADER, encode_literal
@@ -122,7 +123,7 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
         # cache entry. Their reprs tell them apart. A plain class needs no such help.
         spelling = None if type(hint) is type else repr(hint)
         return _cached_codec(hint, spelling)
-    except (TypeError, NameError) as error:
+    except (TypeError, NameError, ImportError) as error:
         problem = " ".join(str(error).split())  # On a single line.
         raise TypeError(
             f"{where}: the type {type_name(hint)} is not supported: {problem}; {_remedy(problem)}"
@@ -131,6 +132,8 @@ def codec_of(hint: Any, where: str) -> Codec[Any]:
 
 def _remedy(problem: str) -> str:
     """Return advice on an unsupported type. The libraries' errors have only a message to go by."""
+    if problem.startswith("the sentinel"):
+        return "use None, an enum or msgspec.UNSET, unless it is the default of a parameter"
     if "unions" in problem:
         return "union members must be pydantic models or msgspec Structs with tag=True"
     if "ForwardRef" in problem:
@@ -169,6 +172,9 @@ class Codec[T]:
         self.hint = hint
         self.shape = shape_of(hint)
         shapes = list(self.shape.walk())
+        for shape in self.shape.walk(into_models=False):
+            if type(shape.hint) is Sentinel:
+                raise TypeError(f"the sentinel {shape.hint!r} has no meaning in another process")
         self._has_models = any(shape.is_pydantic for shape in shapes)
         """Whether the type contains a pydantic model or a pydantic dataclass."""
         self.excluded_fields = _excluded_fields(shapes)

@@ -24,6 +24,7 @@ from uuid import UUID
 
 import msgspec
 
+from microos._base.python.new_types import Sentinel
 from microos._base.values.shapes import PRIMITIVES, WHOLE_MODEL, Shape, shape_of_value
 from microos._base.values.tags import PREFIX, UNSET
 from microos._base.values.writer import (
@@ -99,7 +100,7 @@ class ColumnWriter(ValueWriter):
             return self._dicts(column, shape)
         if _has_attributes(shape, cls):
             return self._records(column, shape)
-        if shape.kind == "record" and shape.cls is cls is dict:
+        if shape.kind == "record" and shape.cls is cls is dict and not shape.parts:
             return self._typed_dicts(column, shape)
         return None
 
@@ -161,7 +162,7 @@ class ColumnWriter(ValueWriter):
         except AttributeError:
             return None
         classes = {key: set(map(type, column)) for key, column in columns.items()}
-        if any(msgspec.UnsetType in each for each in classes.values()):
+        if any(msgspec.UnsetType in each or Sentinel in each for each in classes.values()):
             return None
 
         serialized = []  # For each record, the output of its pydantic field serializers.

@@ -20,6 +20,7 @@ from typing import Any, cast
 
 import msgspec
 
+from microos._base.python.new_types import FrozenDict
 from microos._base.values.shapes import PRIMITIVES
 
 _PRIMITIVES = frozenset(PRIMITIVES)
@@ -59,6 +60,9 @@ def _copy(value: Any, copies: dict[int, Any]) -> Any:
         if not _PRIMITIVES.issuperset(map(type, value)):  # This test only saves time.
             result.clear()
             result.extend([_copy(item, copies) for item in value])
+    elif cls is FrozenDict:
+        items = {key: _copy(item, copies) for key, item in value.items()}
+        result = copies.setdefault(id(value), FrozenDict(items))  # A cycle may have copied it.
     elif cls in (dict, defaultdict, OrderedDict, Counter):
         result = copies[id(value)] = value.copy()
         for key, item in value.items():

@@ -55,6 +55,8 @@ _SCALAR_CONSTRAINTS = {
 _ARRAY_CONSTRAINTS = {"min_length": "minItems", "max_length": "maxItems"}
 _DICT_CONSTRAINTS = {"min_length": "minProperties", "max_length": "maxProperties"}
 
+_FrozenDictType = getattr(inspect, "FrozenDictType", inspect.DictType)  # Older versions lack it.
+
 _Record = (
     inspect.StructType | inspect.DataclassType | inspect.TypedDictType | inspect.NamedTupleType
 )
@@ -98,7 +100,7 @@ class MsgspecSchemaWriter:
                 return _tuple(items, len(items))
             case inspect.CollectionType():
                 return self._array(kind)
-            case inspect.DictType():
+            case inspect.DictType() | _FrozenDictType():
                 return self._dict(kind)
             case inspect.CustomType():
                 return self._describe_custom(kind.cls, self._definitions)

@@ -39,7 +39,7 @@ _FIXED_MESSAGES = set(get_args(pydantic_core.core_schema.ErrorType)) - {
 _WIRE_FORM_ERRORS = {
     *("is_instance_of", "dataclass_exact_type", "decimal_type", "uuid_type"),
     *("date_type", "datetime_type", "time_type", "time_delta_type"),
-    *("tuple_type", "set_type", "frozen_set_type"),
+    *("tuple_type", "set_type", "frozen_set_type", "frozen_dict_type"),
 }
 """The errors that strict mode raises for valid values merely because they were serialized."""
 
@@ -391,6 +391,9 @@ class _PydanticSchemaWriter(GenerateJsonSchema):
         keys = self.generate_inner(schema.get("keys_schema", {"type": "any"}))
         described = super().dict_schema({**schema, "keys_schema": {"type": "str"}})  # type: ignore[typeddict-item]
         return described if keys == {"type": "string"} else described | {"x-keys": keys}
+
+    def frozendict_schema(self, schema: Any) -> Schema:
+        return self.dict_schema(schema)
 
 
 def _own_serializer(schema: Any) -> Any:

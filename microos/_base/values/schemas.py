@@ -27,6 +27,7 @@ from itertools import chain, count
 from typing import Any
 
 from microos._base import limits
+from microos._base.python.new_types import FrozenDict
 
 Schema = dict[str, Any]
 
@@ -50,7 +51,14 @@ NUMBER_CONSTRAINTS = {
 }
 """The keyword for each constraint, which msgspec and pydantic name alike."""
 
-EMPTY_DEFAULTS: dict[Any, Any] = {list: [], set: [], frozenset: [], tuple: [], dict: {}}
+EMPTY_DEFAULTS: dict[Any, Any] = {
+    list: [],
+    set: [],
+    frozenset: [],
+    tuple: [],
+    dict: {},
+    FrozenDict: {},
+}
 """The default factories whose result is known without calling them."""
 
 

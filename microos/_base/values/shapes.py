@@ -21,6 +21,8 @@ from typing import (
     ForwardRef,
     Literal,
     NamedTuple,
+    Never,
+    NoReturn,
     NotRequired,
     Required,
     TypeAliasType,
@@ -33,6 +35,8 @@ from typing import (
 from uuid import UUID
 
 import msgspec
+
+from microos._base.python.new_types import resolve_lazy
 
 PRIMITIVES = (NoneType, bool, int, float, str, bytes)
 """The types that MessagePack represents directly."""
@@ -79,7 +83,7 @@ class Shape:
     | `tuple` | a fixed-length tuple or a NamedTuple | each item |
     | `dict` | a mapping | the key and the value |
     | `union` | a union | each member except None |
-    | `record` | a dataclass, TypedDict, Struct, attrs class or model | see `fields` |
+    | `record` | a dataclass, TypedDict, Struct, attrs class or model | its `extra_items`, if any |
     | `custom` | a type that only pydantic can serialize | none |
     """
 
@@ -171,6 +175,12 @@ class Shape:
                         fields.setdefault(alias, field)
         return fields
 
+    def fields_for(self, keys: Iterable[Any]) -> dict[str, RecordField]:
+        """Return a record's fields, and one for each of `keys` that is among its `extra_items`."""
+        if not self.parts:
+            return self.fields
+        return {key: RecordField(key, key, self.parts[0]) for key in keys} | self.fields
+
     def walk(self, *, into_models: bool = True) -> Iterator[Shape]:
         """Yield this shape and every nested shape, without duplicates."""
         seen = {self}
@@ -205,7 +215,7 @@ def hints_of(function: Any) -> dict[str, Any]:
     module = inspect.unwrap(function).__globals__
     if not names or not names <= module.keys():
         return hints
-    aliases = {name: TypeAliasType(name, module[name]) for name in names}
+    aliases = {name: TypeAliasType(name, resolve_lazy(module[name])) for name in names}
     return get_type_hints(function, localns=aliases, include_extras=True)
 
 
@@ -411,6 +421,11 @@ class _ShapeBuilder:
             field_hint = _substitute(field_hints.get(name, Any), variables)
             shape.fields[key] = RecordField(name, key, self.shape(field_hint))
 
+        if runtime_class is dict:
+            for extra_hint in _extra_items(cls):
+                shape.parts = [self.shape(_substitute(extra_hint, variables))]
+                shape.requires.add("pydantic")  # msgspec would drop these items.
+
         if issubclass(cls, tuple):  # A NamedTuple is encoded by position.
             shape.kind = "tuple"
             shape.parts = [field.shape for field in shape.fields.values()]
@@ -443,6 +458,23 @@ class _ShapeBuilder:
             key = _validation_key(name, info) if validates_by_alias else name
             shape.fields[key] = RecordField(name, key, self.shape(field_hint), info)
         return shape
+
+
+def _extra_items(typed_dict: Any) -> list[Any]:
+    """Return the type of a TypedDict's undeclared items (PEP 728), or nothing if it has none."""
+    if getattr(typed_dict, "__closed__", None):
+        return []
+    hint = getattr(typed_dict, "__extra_items__", "NoExtraItems")
+    if "NoExtraItems" in repr(hint):  # `typing_extensions` may have a sentinel of its own.
+        bases = [get_origin(base) or base for base in getattr(typed_dict, "__orig_bases__", ())]
+        return [hint for base in bases for hint in _extra_items(base)][:1]
+    if hint in (Never, NoReturn):
+        return []
+    # This resolves quoted names, which `get_type_hints` only does for annotations.
+    holder = type(typed_dict.__name__, (), {"__annotations__": {"extra": hint}})
+    holder.__module__ = typed_dict.__module__
+    names = {typed_dict.__name__: typed_dict}
+    return [get_type_hints(holder, localns=names, include_extras=True)["extra"]]
 
 
 def _is_standard_collection(cls: Any) -> bool:
@@ -499,7 +531,7 @@ def _hints_of_fields(cls: Any) -> dict[str, Any]:
     try:
         # `localns` lets a class that was defined in a function refer to itself.
         return get_type_hints(cls, localns={cls.__name__: cls}, include_extras=True)
-    except NameError, TypeError:
+    except NameError, TypeError, ImportError:
         return {}  # The validator reports unresolvable hints in declared types.
 
 

@@ -103,6 +103,10 @@ def _size_of_column(values: list[Any], declared: Shape, room: int, known: _Known
             ([each[key] for each in values if key in each], field.shape)
             for key, field in shape.fields.items()
         ]
+        for extra_shape in shape.parts:
+            extras = [(each, key) for each in values for key in each if key not in shape.fields]
+            columns.append(([key for _, key in extras], ANY))
+            columns.append(([each[key] for each, key in extras], extra_shape))
     elif issubclass(cls, Mapping):
         key_shape, item_shape = shape.parts if shape.kind == "dict" else (ANY, ANY)
         columns = [

@@ -47,6 +47,8 @@ def skeleton_of(root: Shape) -> Skeleton:
                 yield from forms_of(member.fields["root"].shape)
             elif member.has_records:
                 yield _form_of(member, indexes, is_in_union=len(members_of(shape)) > 1)
+                if member.kind == "record" and member.parts and member.parts[0].has_records:
+                    yield SkeletonForm("dict", [(0, indexes[member.parts[0]])])  # `extra_items`
 
     return [list(forms_of(shape)) for shape in indexes]
 
@@ -80,7 +82,7 @@ def _form_of(shape: Shape, indexes: dict[Shape, int], *, is_in_union: bool) -> S
     tags = tags if is_in_union else []
     if shape.is_array_like:
         return SkeletonForm("array", parts, length=len(keys), tags=tags)
-    takes_any = shape.is_model and shape.cls.model_config.get("extra") == "allow"
+    takes_any = shape.parts or (shape.is_model and shape.cls.model_config.get("extra") == "allow")
     return SkeletonForm(
         "record", parts, None if takes_any else frozenset({*keys, UNSET}), tags=tags
     )

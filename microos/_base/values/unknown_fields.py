@@ -23,7 +23,7 @@ from functools import cached_property
 from typing import Any
 from uuid import UUID
 
-from microos._base.values.shapes import Shape
+from microos._base.values.shapes import RecordField, Shape
 from microos._base.values.skeleton import entries_of, items_of
 from microos._base.values.tags import NESTED, UNSET, is_tag
 from microos._base.values.writer import is_instance, member_for
@@ -221,14 +221,13 @@ def _read_record(part: _Part) -> list[tuple[Hashable, Any, Shape, Any, Any]]:
         if key not in known and key not in shape.fields_by_any_key and key != UNSET
     }
     # A model may have been stored under another of its aliases. The first one takes precedence.
-    sources = {
-        field.key: stored[key]
-        for key, field in reversed(shape.fields_by_any_key.items())
-        if key in stored
-    }
+    readable: dict[Any, RecordField] = (
+        shape.fields_for(known) if shape.parts else shape.fields_by_any_key
+    )
+    sources = {field.key: stored[key] for key, field in reversed(readable.items()) if key in stored}
 
     fields: list[tuple[Hashable, Any, Shape, Any, Any]] = []
-    for key, field in shape.fields_by_any_key.items():
+    for key, field in readable.items():
         if key not in known:
             continue
         name = field.name

@@ -18,6 +18,7 @@ from uuid import UUID
 
 import msgspec
 
+from microos._base.python.new_types import DICTS, Sentinel
 from microos._base.values.errors import SUPPORTED, InvalidValueError, SubstituteError
 from microos._base.values.shapes import (
     ANY,
@@ -254,7 +255,11 @@ class ValueWriter:
             for key, item in value.items():
                 if key in fields:
                     entries[key] = self.write(item, fields[key].shape)
-            return entries
+                elif shape.parts:
+                    if not isinstance(key, str):
+                        raise InvalidValueError("the keys of a TypedDict must be strings")
+                    entries[str.__str__(key)] = self.write(item, shape.parts[0])
+            return _escape_keys(entries) if shape.parts else entries
 
         # The caller may have passed something else in place of the record.
         if not is_instance(value, shape):
@@ -358,7 +363,7 @@ class ValueWriter:
     def _model_fields(self, model: Any, shape: Shape, dumped: dict[str, Any]) -> dict[str, Any]:
         """Convert a model's declared fields. `dumped` has the output of its field serializers."""
         plain = {}
-        for name, key, field_shape, _ in shape.sent_fields:
+        for name, key, field_shape, info in shape.sent_fields:
             item = getattr(model, name, _MISSING)
             if item is _MISSING:
                 continue
@@ -366,6 +371,8 @@ class ValueWriter:
                 plain[key] = dumped[name]
             elif type(item) in self._verbatim and field_shape.unwrapped.kind == "scalar":
                 plain[key] = item  # Most fields are like this, so save them a call.
+            elif type(item) is Sentinel and item is info.default:
+                continue  # Such as pydantic's `MISSING`. The reader has the same default.
             else:
                 plain[key] = self.write(item, field_shape)
         return plain
@@ -395,7 +402,7 @@ class ValueWriter:
         """Write the output of a pydantic serializer."""
         if type(value) in self._verbatim:
             return value
-        if isinstance(value, dict):
+        if isinstance(value, DICTS):
             if all(type(key) is str for key in value):
                 return _escape_keys({key: self._write_dumped(item) for key, item in value.items()})
         elif hasattr(value, "get_secret_value"):
@@ -410,7 +417,7 @@ _SCALAR = Shape("scalar")
 _VERBATIM = frozenset(PRIMITIVES)
 _JSON_VERBATIM = frozenset((NoneType, bool, int, str))
 _ONLY_STRINGS = frozenset([str])
-_CONTAINERS = (list, dict, set, tuple)
+_CONTAINERS = (list, set, tuple, *DICTS)
 _TIMES = (datetime, time)
 
 
@@ -517,6 +524,10 @@ def member_for(value: Any, union: Shape) -> Shape | None:
     if len(members) == 1:
         return members[0]
     fitting = [member for member in members if is_instance(value, member)]
+    if not fitting and isinstance(value, DICTS):
+        # A `frozendict` stands for a `dict`, and the reverse. If it were written without a type,
+        # the records in it would keep the fields of their subclasses.
+        fitting = [member for member in members if member.cls in DICTS]
     if not fitting:
         return None
     if len(fitting) == 1:
@@ -537,7 +548,7 @@ def _distance(value: Any, member: Shape) -> tuple[int, int]:
     ancestors = type(value).__mro__[:-1]  # Without `object`, which says nothing about the value.
     level = ancestors.index(member.cls) if member.cls in ancestors else len(ancestors)
     is_typed_dict = member.kind == "record" and member.cls is dict
-    mismatched_keys = len(value.keys() ^ member.fields.keys()) if is_typed_dict else 0
+    mismatched_keys = len(value.keys() ^ member.fields_for(value).keys()) if is_typed_dict else 0
     return level, mismatched_keys
 
 
@@ -628,7 +639,7 @@ def _newly_set_fields(before: Any, after: Any, shape: Shape) -> list[str]:
 
 
 def _fields_to_compare(before: Any, after: Any, shape: Shape) -> Iterator[_PartToCompare]:
-    for key, field in shape.fields.items():
+    for key, field in shape.fields_for(before).items():
         if shape.cls is dict:  # A TypedDict, whose keys may be optional.
             if key in before:
                 yield before[key], after.get(key), field.shape, f".{key}"
@@ -678,6 +689,8 @@ def _remedy_for(cls: type) -> str:
     """Say what to use in place of an object that can't be encoded."""
     if hasattr(cls, "cr_frame"):
         return "did you forget an `await`?"
+    if cls is Sentinel:
+        return "a sentinel has no meaning in another process, so omit it, or use None or an enum"
     if is_secret_type(cls):
         return (
             f"declare it as {cls.__name__}, for example in a typed stub (`@microos.remote`), "

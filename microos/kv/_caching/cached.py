@@ -355,7 +355,7 @@ class _CachedResults:
 
         self._caches: WeakKeyDictionary[_CachingNode, ResultCache] = WeakKeyDictionary()
         # Reject an unsupported return type now, unless it names a class that is defined later.
-        with suppress(NameError):
+        with suppress(NameError, ImportError):  # A lazy import may be circular for now.
             _ = self.codec
 
     @cached_property

@@ -13,6 +13,7 @@ yields only the first value of each key.
 
 import dataclasses
 import gc
+import pickle
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from datetime import date, datetime, time, timedelta
@@ -28,11 +29,12 @@ from uuid import UUID
 import msgspec
 
 from microos._base.failures.exceptions import importable_name
+from microos._base.python.new_types import DICTS, Sentinel
 
 _BY_REPR = (float, complex, Decimal, date, timedelta, range)
 """Classes whose `repr` captures the entire value. A subclass's `repr` may not."""
 
-_COLLECTIONS = (list, tuple, deque, set, frozenset, OrderedDict, dict)
+_COLLECTIONS = (list, tuple, deque, set, frozenset, OrderedDict, *DICTS)
 """`OrderedDict` precedes its base class, whose methods don't see that a key has been moved."""
 
 _BY_STR = (
@@ -95,6 +97,9 @@ def _parts(value: Any, digest_of: _Digests) -> Iterator[str | bytes]:
     if isinstance(value, type):
         yield qualified_name(value)
         return
+    if type(value) is Sentinel:
+        yield _sentinel_name(value)
+        return
     if type(value).__module__ in _BY_STR:
         yield str(value)
         return
@@ -152,6 +157,18 @@ def _contents(value: Any, digest_of: _Digests) -> str | bytes | None:
     return None
 
 
+def _sentinel_name(value: Any) -> str:
+    """Return the name under which a sentinel can be imported. Any other may not be unique."""
+    try:
+        pickle.dumps(value)  # This checks that the name leads back to the very same object.
+    except pickle.PicklingError:
+        raise TypeError(
+            f"the sentinel {value.__name__} isn't available under that name; define it at the top "
+            "of a module"
+        ) from None
+    return f"{importable_name(value.__module__)}.{value.__name__}"
+
+
 def _time_contents(value: datetime | time) -> str:
     base = _base_among((datetime, time), value)
     zone = getattr(value.tzinfo, "key", None) or value.tzname()
@@ -161,7 +178,7 @@ def _time_contents(value: datetime | time) -> str:
 
 def _collection_contents(value: Any, digest_of: _Digests) -> bytes:
     base = _base_among(_COLLECTIONS, value)
-    if base in (OrderedDict, dict):
+    if issubclass(base, DICTS):
         return b"".join(map(digest_of, base.items(value)))
     digests = map(digest_of, base.__iter__(value))
     if base in (set, frozenset):
