@@ -524,10 +524,12 @@ def member_for(value: Any, union: Shape) -> Shape | None:
     if len(members) == 1:
         return members[0]
     fitting = [member for member in members if is_instance(value, member)]
+    # One collection stands for another, such as a tuple for a list. If it were written without a
+    # type, the records in it would keep the fields of their subclasses.
     if not fitting and isinstance(value, DICTS):
-        # A `frozendict` stands for a `dict`, and the reverse. If it were written without a type,
-        # the records in it would keep the fields of their subclasses.
         fitting = [member for member in members if member.cls in DICTS]
+    elif not fitting and _is_array(value):
+        fitting = [member for member in members if member.kind in ("list", "tuple")]
     if not fitting:
         return None
     if len(fitting) == 1:
