@@ -5,14 +5,17 @@ An application's annotations are deferred, or they are strings if it imports fro
 
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from importlib import import_module
 from types import ModuleType
+from typing import get_type_hints
 from unittest.mock import create_autospec
 
 import pytest
 
 import microos
-from microos._base.python.exports import PUBLIC_MODULES
+from microos._base.python.exports import INTEGRATIONS, LIBRARIES
+from tests.support.public_api import MODULES
 
 HEADER = """
 import microos
@@ -161,14 +164,23 @@ def test_values_arrive_as_their_declared_types(load: Load) -> None:
     load(APPLICATION).use()
 
 
-@pytest.mark.parametrize("name", PUBLIC_MODULES)
+def public_members(kind: type) -> Iterator[object]:
+    """Yield a class's constructor, methods and property getters, including inherited ones."""
+    for base in kind.__mro__:
+        for name, member in vars(base).items():
+            is_public = name.endswith("__") or not name.startswith("_")
+            if is_public and base.__module__.startswith("microos."):
+                yield getattr(member, "fget", None) or getattr(member, "__func__", member)
+
+
+@pytest.mark.parametrize("name", [*MODULES, *INTEGRATIONS, *LIBRARIES])
 def test_tools_can_read_the_annotations_of_the_public_api(name: str) -> None:
-    module = getattr(microos, name)
+    module = import_module(name)
     for exported in (getattr(module, each) for each in module.__all__):
-        members = vars(exported) if isinstance(exported, type) else {}
-        for each in (exported, *(members[key] for key in members if not key.startswith("_"))):
+        members = public_members(exported) if isinstance(exported, type) else ()
+        for each in (exported, *members):
             if isinstance(each, type) or inspect.isfunction(each):
-                inspect.get_annotations(each)  # A name under `TYPE_CHECKING` raises `NameError`.
+                get_type_hints(each)  # A name under `TYPE_CHECKING` raises `NameError`.
 
 
 def test_a_mock_of_a_node_checks_its_arguments() -> None:
