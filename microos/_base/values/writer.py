@@ -523,13 +523,19 @@ def member_for(value: Any, union: Shape) -> Shape | None:
     members = members_of(union)
     if len(members) == 1:
         return members[0]
-    fitting = [member for member in members if is_instance(value, member)]
+    fitting = [each for each in members if is_instance(value, each) and _has_length(value, each)]
     # One collection stands for another, such as a tuple for a list. If it were written without a
     # type, the records in it would keep the fields of their subclasses.
-    if not fitting and isinstance(value, DICTS):
-        fitting = [member for member in members if member.cls in DICTS]
+    if not fitting and isinstance(value, Mapping):
+        # Only a plain dict selects a TypedDict. Another mapping, such as a database row, could
+        # stand for any record, so we leave that to `ValueWriter._union`.
+        is_plain = isinstance(value, DICTS)
+        fitting = [
+            each for each in members if each.kind == "dict" or (is_plain and each.cls is dict)
+        ]
     elif not fitting and _is_array(value):
-        fitting = [member for member in members if member.kind in ("list", "tuple")]
+        arrays = (each for each in members if each.kind in ("list", "tuple"))
+        fitting = [each for each in arrays if _has_length(value, each)]
     if not fitting:
         return None
     if len(fitting) == 1:
@@ -543,6 +549,11 @@ def member_for(value: Any, union: Shape) -> Shape | None:
     parts_by_member = [member.parts for member in fitting if member.kind == best.kind]
     merged_parts = [union_of(parts) for parts in zip(*parts_by_member, strict=True)]
     return Shape(best.kind, best.cls, merged_parts)
+
+
+def _has_length(value: Any, member: Shape) -> bool:
+    """Return whether a value has as many items as a union member requires, if it requires any."""
+    return member.kind != "tuple" or len(value) == len(member.parts)
 
 
 def _distance(value: Any, member: Shape) -> tuple[int, int]:
