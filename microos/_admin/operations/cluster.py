@@ -48,7 +48,7 @@ class NodeStatus(NodeStatistics, frozen=True, kw_only=True):
 
     readiness: str
     calls: dict[str, int]
-    endpoints: tuple[microos.router.EndpointStatistics, ...]
+    endpoints: "tuple[microos.router.EndpointStatistics, ...]"
     store: dict[str, int]
     """Local KV store statistics. Empty until the node has started."""
 

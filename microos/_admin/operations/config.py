@@ -83,7 +83,7 @@ class ConfigWritten(Struct, omit_defaults=True):
     version: int
     overridden_by: str = ""
     """The higher-priority layer that overrides the value on this node, if any."""
-    errors: tuple[microos.config.ConfigErrorDetail, ...] = ()
+    errors: "tuple[microos.config.ConfigErrorDetail, ...]" = ()
     """The validation errors that running services reported, if the write was forced."""
     dry_run: bool = False
     """Whether the value was validated but not stored. If so, `version` is the current version."""

@@ -47,7 +47,7 @@ class DocumentHistory(Struct):
 
 
 class DocumentValidation(Struct):
-    errors: list[microos.config.ConfigErrorDetail]
+    errors: "list[microos.config.ConfigErrorDetail]"
 
 
 @http_operation(

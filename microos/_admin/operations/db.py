@@ -317,7 +317,7 @@ class DatabaseTraffic(CallRates):
     name: str
     kind: str
     health: HealthLevel
-    nodes: list[microos.db.ServedBy]
+    nodes: "list[microos.db.ServedBy]"
 
 
 @http_operation("db.traffic", "GET /databases", scope="microos:db:read", resource="db")
@@ -337,7 +337,7 @@ async def list_traffic(
 
 
 class RecordPage(Struct):
-    records: list[microos.db.Record[Any]]
+    records: "list[microos.db.Record[Any]]"
     next: str
     """The `after` value for the next page, or an empty string if this is the last page."""
 

@@ -656,14 +656,14 @@ class TopicSummary(Struct):
     name: str
     time: int
     """The Unix time of the topic's newest event, in milliseconds."""
-    groups: list[microos.event.GroupInfo]
+    groups: "list[microos.event.GroupInfo]"
     event_count: int = 0
 
 
 class TopicList(Struct):
     searched: int
     streams: list[TopicSummary]
-    idle_groups: list[microos.event.GroupInfo]
+    idle_groups: "list[microos.event.GroupInfo]"
     """The consumer groups that don't subscribe to any of these topics."""
 
 

@@ -100,7 +100,7 @@ class LockHolder(Struct):
     age: float
     """Seconds since the lock was acquired."""
     waiters: int
-    queue: tuple[microos.sync.LockWaiter, ...]
+    queue: "tuple[microos.sync.LockWaiter, ...]"
     """The first 20 waiters. If a lock has several holders, only the first lists them."""
 
 

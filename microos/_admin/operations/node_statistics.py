@@ -41,7 +41,7 @@ class NodeDetail(Struct):
     """
     memory_bytes: int | None = None
     uptime_s: float | None = None
-    checks: list[microos.monitor.CheckResult] = []
+    checks: "list[microos.monitor.CheckResult]" = []
     """The health checks that are failing, with their output."""
 
 

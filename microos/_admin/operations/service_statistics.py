@@ -368,7 +368,7 @@ class ServiceDetail(ServiceTraffic):
     """The chart points for `p50` and `p99`, in milliseconds."""
     annotations: list[ChartAnnotation]
     alerts: list[Alert]
-    checks: list[microos.monitor.CheckResult]
+    checks: "list[microos.monitor.CheckResult]"
     """The health checks that are failing, with their output."""
 
 

@@ -55,7 +55,7 @@ class InstanceStatus(Struct):
     labels: Mapping[str, str]
     endpoints: tuple[str, ...]
     state: str
-    subscriptions: tuple[microos.discovery.Subscription, ...]
+    subscriptions: "tuple[microos.discovery.Subscription, ...]"
     health: str
     zone: str
     cluster: str
@@ -70,8 +70,8 @@ class EngineFailure(Struct):
 
 
 class HealthReport(Struct):
-    services: list[microos.monitor.ServiceHealth]
-    checks: list[microos.monitor.CheckResult]
+    services: "list[microos.monitor.ServiceHealth]"
+    checks: "list[microos.monitor.CheckResult]"
     missing: tuple[str, ...]
     engines: list[EngineFailure] | None
     """The engines that nodes can't use, or null if the caller lacks `microos:node:read`."""

@@ -59,7 +59,7 @@ class MetricTotal(Struct, kw_only=True):
 
 class TraceTree(Struct):
     id: str
-    spans: list[microos.trace.SpanRow]
+    spans: "list[microos.trace.SpanRow]"
     missing: tuple[str, ...]
     cause: str = ""
     """The ID of the span in which the trace's failure originated, if the trace failed."""

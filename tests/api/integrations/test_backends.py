@@ -343,7 +343,7 @@ def test_each_backend_reports_an_outage_within_the_timeout(
         (lambda cache: cache.get("a", "default"), "default"),
         (lambda cache: cache.get_many(many), {}),
         (lambda cache: cache.has_key("a"), False),
-        (lambda cache: cache.set("a", 1), None),
+        (lambda cache: cache.set("a", 1), False),
         (lambda cache: cache.set_many(many), [*many]),
         (lambda cache: cache.add("a", 1), False),
         (lambda cache: cache.get_or_set("a", 7), 7),
