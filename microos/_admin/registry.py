@@ -179,6 +179,8 @@ class AdminOperation:
     def result(self) -> Any:
         """The type of the result, or of each item of a stream."""
         returned = self._signature.return_annotation
+        if isinstance(returned, str):  # It is in quotes, so that it loads its feature only now.
+            returned = eval(returned, self.function.__globals__)
         return get_args(returned)[0] if self.is_stream else returned
 
     @cached_property

@@ -197,7 +197,7 @@ def _show_findings(findings: Any, _: Arguments) -> Output:
 @operation("doctor", scope="microos:node:read", anonymous=True, show=_show_findings)
 async def doctor(
     node: Node, *, level: Literal["info", "warning", "critical"] = "info", caller: AdminCaller
-) -> list[microos.monitor.Finding]:
+) -> "list[microos.monitor.Finding]":
     """Diagnose problems in the cluster and suggest remedies.
 
     The command checks every node and lists the most urgent problems first. A problem is `critical`

@@ -573,7 +573,7 @@ async def sources(
     *,
     namespace: Namespace = DEFAULT,
     caller: AdminCaller,
-) -> list[microos.config.ConfigSource]:
+) -> "list[microos.config.ConfigSource]":
     """List the sources of the node's configuration.
 
     With PATH, show the value that each source provides for that path. Later sources override

@@ -78,7 +78,7 @@ class OutboxAdopted(Struct):
 
 
 @operation("db", scope="microos:db:read", command=None, show=table("database kind node health"))
-async def databases(node: Node) -> list[microos.db.ServedBy]:
+async def databases(node: Node) -> "list[microos.db.ServedBy]":
     """List all databases with the nodes that serve them."""
     return list(node.db.all())
 
@@ -113,7 +113,7 @@ async def read(
     *,
     timeout: float,
     caller: AdminCaller,
-) -> microos.db.Record[Any] | None:
+) -> "microos.db.Record[Any] | None":
     """Print a record as JSON.
 
     With --json, the output includes the record's version and timestamps. The exit code is 1 if the
@@ -142,7 +142,7 @@ async def search(
     limit: Annotated[int, Meta(ge=1)] = 10,
     timeout: float,
     caller: AdminCaller,
-) -> AsyncIterator[microos.db.Record[Any]]:
+) -> "AsyncIterator[microos.db.Record[Any]]":
     """Print the records that match all conditions.
 
     A FIELD may have the suffix __in, __prefix, __lt, __lte, __gt or __gte. Enclose numeric strings

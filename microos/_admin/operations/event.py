@@ -188,13 +188,13 @@ async def publish(
     )
 
 
-def _masked(event: microos.event.Event[Any], masks: SecretMasks) -> microos.event.Event[Any]:
+def _masked(event: microos.event.Event[Any], masks: SecretMasks) -> "microos.event.Event[Any]":
     return msgspec.structs.replace(event, value=masks.event(event.topic, event.value))
 
 
 def _make_encodable(
     event: microos.event.Event[Any], caller: AdminCaller
-) -> microos.event.Event[Any]:
+) -> "microos.event.Event[Any]":
     """Encode the event's value as JSON text if it contains an integer too large for MessagePack."""
     if caller.sends_json:
         return event
@@ -227,7 +227,7 @@ async def tail(
     key: Annotated[str, HIDDEN] = "",
     after: Annotated[Position | None, CliSyntax(metavar="POSITION")] = None,
     caller: AdminCaller,
-) -> AsyncIterator[microos.event.Event[Any]]:
+) -> "AsyncIterator[microos.event.Event[Any]]":
     """Print events as they are published.
 
     The command runs until it is interrupted.
@@ -270,7 +270,7 @@ async def search(
     limit: Annotated[int, Meta(ge=1, le=limits.EVENT_BATCH_SIZE + 1)] = 10,
     reverse: bool = False,
     caller: AdminCaller,
-) -> AsyncIterator[microos.event.Event[Any]]:
+) -> "AsyncIterator[microos.event.Event[Any]]":
     """Search the retained events, oldest first.
 
     Args:
@@ -308,7 +308,7 @@ async def search(
     http="GET /groups",
     show=table("name patterns consumers lag failing dead_letters"),
 )
-async def groups(node: Node) -> list[microos.event.GroupInfo]:
+async def groups(node: Node) -> "list[microos.event.GroupInfo]":
     """List the consumer groups and their lag.
 
     LAG is the number of events that a group has yet to handle, capped at 10000. FAILING is the

@@ -256,7 +256,7 @@ def _show_denials(report: Any, _: Arguments) -> Output:
 
 
 @operation("policy.denials", scope="microos:policy:read", show=_show_denials)
-async def denials(node: Node, *, timeout: float) -> microos.monitor.ClusterDenials:
+async def denials(node: Node, *, timeout: float) -> "microos.monitor.ClusterDenials":
     """List the requests that the policy denied or would deny.
 
     Counts are reset when a node restarts. LAST is the time of the most recent denial.
@@ -280,7 +280,7 @@ async def denials(node: Node, *, timeout: float) -> microos.monitor.ClusterDenia
 )
 async def audit(
     node: Node, *, since: UnixTime = 0.0, limit: AuditLimit = 100
-) -> list[microos.auth.AuditRecord]:
+) -> "list[microos.auth.AuditRecord]":
     """Show the audit log, newest first.
 
     The log records logins, rejected tokens, backups, forced lock releases, operators' actions on

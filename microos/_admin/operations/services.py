@@ -161,7 +161,7 @@ async def changes(
     after: UnixTime = 0.0,
     limit: Annotated[int, Meta(ge=1, le=limits.INSTANCE_CHANGES_MAX)] = 100,
     offset: Annotated[int, Meta(ge=0)] = 0,
-) -> list[microos.discovery.InstanceChange]:
+) -> "list[microos.discovery.InstanceChange]":
     """List recent changes to service instances, newest first."""
     return list(node.discovery.history(service, after=after, limit=limit, offset=offset))
 
@@ -359,6 +359,6 @@ async def split(
     not_found=if_empty("no instance found for endpoint {endpoint!r}"),
     show=table("node version zone score reasons"),
 )
-async def explain(node: Node, endpoint: EndpointName) -> list[microos.router.RankedInstance]:
+async def explain(node: Node, endpoint: EndpointName) -> "list[microos.router.RankedInstance]":
     """List an endpoint's instances in the router's order of preference, and explain each rank."""
     return list(node.router.explain(endpoint))

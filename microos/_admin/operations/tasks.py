@@ -182,7 +182,7 @@ async def list_tasks(
     state: Annotated[Literal["any", State], CliSyntax(metavar="STATE")] = "any",
     limit: Annotated[int, Meta(ge=1, le=limits.TASKS_LISTED_MAX)] = 50,
     timeout: float,
-) -> list[microos.task.TaskStatus]:
+) -> "list[microos.task.TaskStatus]":
     """List tasks, most recently enqueued first.
 
     Args:
@@ -332,7 +332,7 @@ def _show_task(task: Any, given: Arguments) -> Output:
         yield from (f"  {line}" for line in task["traceback"].splitlines())
 
 
-def _handle(node: Node, id: str, name: str) -> microos.task.TaskHandle[Any]:
+def _handle(node: Node, id: str, name: str) -> "microos.task.TaskHandle[Any]":
     from microos._endpoints.remote import remote
 
     return node.tasks.get(id, remote(name, returns=Any) if name else None)
@@ -384,7 +384,7 @@ async def show(node: Node, id: TaskId, *, name: TaskName = "", timeout: float) -
 
 async def _change(
     node: Node, action: Action, id: str, name: str, timeout: float
-) -> microos.task.TaskStatus:
+) -> "microos.task.TaskStatus":
     """Change a task, and return the status that it had before."""
     from microos.task._client.bulk import STATES_BY_ACTION
 

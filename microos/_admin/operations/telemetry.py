@@ -78,7 +78,7 @@ async def logs(
     after: Annotated[Mapping[str, float], HIDDEN] = {},
     limit: Annotated[int, Meta(ge=1, le=limits.LOG_RECENT_MAX)] = 100,
     timeout: float,
-) -> microos.log.LogQueryResult:
+) -> "microos.log.LogQueryResult":
     """Print or follow the logs of all nodes.
 
     Each process buffers its most recent log lines in memory, and this command merges the lines from
@@ -144,7 +144,7 @@ async def tail_logs(
     since: UnixTime | None = None,
     *,
     caller: AdminCaller,
-) -> AsyncIterator[microos.log.LogLine]:
+) -> "AsyncIterator[microos.log.LogLine]":
     """Stream the log lines of all nodes, from now on or since a given time."""
     from microos.log._logs import newest_times
 
@@ -239,7 +239,7 @@ async def sum_metric(
 
 
 @operation("history", scope="microos:node:read", command=None, binary=True)
-async def history(node: Node, *, timeout: float) -> microos.metrics.TrafficHistory:
+async def history(node: Node, *, timeout: float) -> "microos.metrics.TrafficHistory":
     """Return the latest traffic report from every node."""
     return await node.history.read(is_live=True, timeout=min(timeout / 2, 0.8))
 
@@ -268,7 +268,7 @@ async def search_traces(
     until: Annotated[float, HIDDEN] | None = None,
     limit: Annotated[int, Meta(ge=1, le=limits.TRACE_RESULTS_MAX)] = 10,
     timeout: float,
-) -> microos.trace.TraceSearchResult:
+) -> "microos.trace.TraceSearchResult":
     """List recent traces, newest first.
 
     Failed and slow traces are stored for an hour; each node stores at most `trace.rate` traces per

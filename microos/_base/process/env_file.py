@@ -18,7 +18,7 @@ from microos._base.encoding.text import decode_text, read_bytes
 from microos._base.process.test_runs import RunOrigin
 
 _COMMENT_LINE = re.compile(rb"(?<![^\r\n])[ \t]*#[^\r\n]*")
-_ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
+_ASSIGNMENT = re.compile(r"^\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
 _QUOTED = re.compile(r"""(["'])((?:\\.|[^\\])*?)\1""")
 _REFERENCE = re.compile(r"\$\{(\w+)(?::-([^}]*))?\}")
 

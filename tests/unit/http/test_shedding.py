@@ -505,7 +505,8 @@ def test_the_api_sheds_calls_and_serves_operators_without_the_default_threads(
     app = FastAPI()
     app.mount("/microos", create_app(node))
     app.add_middleware(microos.trace.AsgiTracingMiddleware)
-    secret = node.auth.accounts.create("ann", scopes=["microos:service:write", "microos:node:read"])
+    scopes = ["microos:service:write", "microos:node:read", "microos:metrics:read"]
+    secret = node.auth.accounts.create("ann", scopes=scopes)
     token = node.auth.issue("ann", secret).access_token
     client = client_of(app, headers={"Authorization": f"Bearer {token}"})
 
