@@ -17,8 +17,8 @@ injected rather than sent by the client.
 Importing a module registers its operations, and `operations/__init__.py` imports them all. The CLI
 imports them too, so these modules must not import trio. Annotations are evaluated at run time,
 except for that of the node. To name a feature's type in a result without loading the feature, go
-through its public package, as in `microos.event.GroupInfo`: the package loads the name only when a
-schema needs it.
+through its public package and use quotes, as in `"microos.event.GroupInfo"`: the package then loads
+the name only when a schema needs it.
 """
 
 import inspect
