@@ -350,14 +350,14 @@ def was_argument(settings: Settings, name: str, value: object) -> bool:
 
     Tests ignore a value that the environment has too, unless it was (`_hosting/isolation.py`).
     """
-    return (name, value) in vars(settings).get("arguments", ())
+    return (name, value) in vars(settings).get("_arguments", ())
 
 
 def _record_arguments(
     settings: Settings, given: Mapping[str, SourcedValue], original: Settings | None = None
 ) -> None:
     # This is no field, because it must not affect how settings compare or are encoded.
-    earlier = [] if original is None else vars(original).get("arguments", [])
+    earlier = [] if original is None else vars(original).get("_arguments", [])
     arguments = list(earlier)
     for name, item in given.items():
         # A section object, or a list that is being extended, carries along what was loaded.
@@ -370,7 +370,7 @@ def _record_arguments(
         else:
             pairs = [(name, value)]
         arguments += [pair for pair in pairs if pair not in arguments]
-    vars(settings)["arguments"] = arguments
+    vars(settings)["_arguments"] = arguments
 
 
 def client_settings(settings: Settings) -> Settings:
