@@ -36,6 +36,7 @@ from microos._hosting.workers.lifetime import CompanionLifetime
 from microos._hosting.workers.siblings import UninheritedFile
 from microos._kernel.kernel import Kernel
 from microos._kernel.net.local import NAME, WORKERS_DIRECTORY, listener_pid
+from microos._kernel.storage.files import FORMAT
 from microos._kernel.workers.registry import ProcessRecord, WorkerRegistry
 from microos.errors import MicroosError, SettingsError, UnavailableError
 
@@ -143,7 +144,7 @@ class Companion:
         with channel, channel.makefile("rb") as responses:
             # A symlink such as `current` may lead to another release by the time of a late import.
             paths = [os.path.realpath(each) if os.path.exists(each) else each for each in sys.path]
-            messages = (paths, microos_version(), self._lifeline is not None, self._main)
+            messages = (paths, _release(), self._lifeline is not None, self._main)
             with suppress(BrokenPipeError):  # It has given up early, and its response says why.
                 channel.sendall(b"".join(map(pickle.dumps, messages)))
             if self._lifeline is not None:
@@ -224,6 +225,11 @@ async def kill_if_hung(
     await trio.sleep(HUNG_CHECK_INTERVAL)  # Its locks are released as it dies.
 
 
+def _release() -> str:
+    """Name this code. A checkout has the previous release's version, but not its format."""
+    return f"{microos_version()} (format {FORMAT})"
+
+
 class _Starter:
     """The companion's end of the socket to the worker that has started it."""
 
@@ -235,10 +241,10 @@ class _Starter:
     def receive_main(self) -> CompanionMain:
         """Read the function that this companion should run, and then detach standard input."""
         version = pickle.load(sys.stdin.buffer)
-        if version != microos_version():
+        if version != _release():
             raise SettingsError(
                 [
-                    f"this server has loaded microos {version}, but {microos_version()} has been "
+                    f"this server has loaded microos {version}, but {_release()} has been "
                     "installed since; stop the server and start it again"
                 ]
             )

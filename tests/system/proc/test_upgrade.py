@@ -226,7 +226,7 @@ def test_an_old_worker_cannot_use_its_new_agent_after_an_upgrade_in_place(web: H
 
     web.follow("pip install")
     os.kill(web.holder(), signal.SIGKILL)
-    web.wait_for("wrong_version")
+    web.wait_for("stop the server and start it again")
 
     web.follow(*stop, *start)
     web.wait_for("startup complete", 4)
