@@ -205,6 +205,7 @@ def test_a_scope_for_one_service_does_not_get_another_services_body_read(
     run(node, scenario)
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize(
     "binding", [each for each in bindings() if each.is_event_stream], ids=lambda each: each.path
 )
@@ -248,6 +249,7 @@ def test_an_account_gets_half_of_the_room_for_bodies(
     run(node, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("item", [b"[[[]]]", b'{"":{}}', b"0,0"], ids=bytes.decode)
 def test_an_account_has_one_body_full_of_values_decoded_at_a_time(
     node: blocking.Node, log_in: Callable[[str], str], monkeypatch: pytest.MonkeyPatch, item: bytes
@@ -279,6 +281,7 @@ def test_an_account_has_one_body_full_of_values_decoded_at_a_time(
     run(node, scenario)
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize(
     ("line", "body"),
     [

@@ -272,6 +272,7 @@ BAD_RESPONSES: dict[str, tuple[Any, type[Exception]]] = {
 }
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("case", BAD_RESPONSES)
 def test_a_bad_response_fails_the_call_and_nothing_is_sent_twice(case: str, seed: int) -> None:
     provider = HostileProvider()
@@ -304,6 +305,7 @@ BAD_UPGRADES = {
 }
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("case", BAD_UPGRADES)
 def test_a_failed_upgrade_is_explained_and_no_call_is_sent(case: str, seed: int) -> None:
     provider = HostileProvider()
@@ -364,6 +366,7 @@ def test_a_provider_can_add_only_valid_events_on_the_named_topics(changes: Any, 
     scenario()
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize(
     "batch",
     [

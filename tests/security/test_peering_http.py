@@ -69,6 +69,7 @@ def read_to_end(connection: socket.socket) -> bytes:
     return received
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("path", ["", "/", "/api/v1/members", f"{PATH}/events", "/health/live"])
 def test_a_stranger_gets_no_socket_and_cannot_fill_the_log(
     provider: Provider, path: str, caplog: pytest.LogCaptureFixture
@@ -98,6 +99,7 @@ def test_sockets_count_toward_the_limit(
     provider.wait_until_empty()
 
 
+@pytest.mark.slow
 def test_a_socket_is_not_a_stalled_request(
     provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +116,7 @@ def test_a_large_message_is_refused_before_it_is_read(provider: Provider) -> Non
         assert read_to_end(importer)[2:4] == (1009).to_bytes(2)
 
 
+@pytest.mark.slow
 def test_a_client_that_pings_without_reading_is_disconnected(provider: Provider) -> None:
     with provider.open_socket() as importer, pytest.raises(ConnectionError):
         for _ in range(1000):  # This is far more than the kernel's buffers hold.

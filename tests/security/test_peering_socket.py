@@ -147,6 +147,7 @@ def test_requests_in_progress_are_limited(seed: int, monkeypatch: pytest.MonkeyP
     run(seed, attack)
 
 
+@pytest.mark.slow
 def test_unread_responses_are_limited_in_total(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     set_limits(monkeypatch, PEERING_BYTES_MAX=limits.MIB)
 
@@ -210,6 +211,7 @@ def test_a_socket_does_not_outlive_its_account_or_its_importer(seed: int) -> Non
     run(seed, attack)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "unfinished",
     [BodyPart(0, "call", 2, 0, b"x"), call(0, size=4 * limits.MIB)],

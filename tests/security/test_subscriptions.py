@@ -147,6 +147,7 @@ def test_a_service_is_limited_in_its_groups_and_their_wildcards(
     run_cluster(scenario, 1, settings=ALLOWING)
 
 
+@pytest.mark.slow
 def test_a_service_that_never_responds_holds_up_no_other() -> None:
     async def hang(request: ReceivedRequest) -> int:
         await trio.sleep_forever()

@@ -178,6 +178,7 @@ async def test_invalidation_also_discards_a_load_in_progress(app: App, how: str)
     assert [await price("book"), await price("pen")] == [3, 3 if how == "clear" else 1]
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("microoscached", "Keys, loads and invalidation")
 async def test_def_handlers_that_time_out_cause_no_stampede(app: App) -> None:
     shop = microos.Service("shop")

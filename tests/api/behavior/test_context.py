@@ -117,6 +117,7 @@ def test_acting_as_rejects_reuse_instead_of_running_anonymously() -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("context-and-cancellation", "`def` handlers")
 async def test_every_wait_of_a_def_handler_ends_with_its_call(app: App) -> None:
     shop = microos.Service("shop")

@@ -314,6 +314,7 @@ async def test_an_applications_rejections_arrive_as_themselves_across_hops(app: 
     assert "microos" not in VALIDATED_IN  # The name of the node's thread.
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("errors", "Definite errors")
 async def test_an_update_whose_function_outlasts_its_timeout_is_not_written_later(app: App) -> None:
     node = await app.open()

@@ -570,6 +570,7 @@ async def test_finalizers_that_hang_take_a_limited_number_of_threads(
         await node.call(export)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [RejectedError, ValueError])
 async def test_an_error_that_is_raised_again_and_again_does_not_grow(
     app: App,

@@ -189,6 +189,7 @@ def test_the_next_node_in_a_directory_keeps_the_lock_of_a_running_thread(tmp_pat
         may_return.set()
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("leases", "Hung event loops")
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_a_block_is_cancelled_when_its_hung_event_loop_resumes(new_loop: Any) -> None:
@@ -206,6 +207,7 @@ def test_a_block_is_cancelled_when_its_hung_event_loop_resumes(new_loop: Any) ->
         runner.run(main())
 
 
+@pytest.mark.slow
 async def test_a_forced_release_ends_one_lease_like_an_expiry(app: App) -> None:
     node, operator = await app.open(**NO_EXPIRY), await app.open()
 

@@ -234,6 +234,7 @@ async def test_steps_run_concurrently_up_to_their_limit(
     assert "step 'd' of orders.place exceeds the limit" in (await handle.details()).history[0].error
 
 
+@pytest.mark.repetitive
 @pytest.mark.app(front_ends=["asyncio"], roles=["client"])
 @pytest.mark.parametrize("is_threaded", [False, True])
 async def test_no_step_outlives_its_attempt(app: App, is_threaded: bool) -> None:

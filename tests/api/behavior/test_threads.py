@@ -15,6 +15,7 @@ from tests.support.data_paths import data_connections
 from tests.support.threads import ThreadTracer, tracing_threads
 
 
+@pytest.mark.repetitive
 @pytest.mark.usefixtures("short_delays")
 @pytest.mark.parametrize("role", ["client", pytest.param("member", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("front_end", ["asyncio", "threads"])

@@ -32,6 +32,7 @@ def chain(machine: int) -> list[Service]:
     return [service]
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("is_warm", [True, False])
 def test_a_deadline_that_no_instance_could_meet_opens_no_circuit(is_warm: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -54,6 +55,7 @@ def test_a_deadline_that_no_instance_could_meet_opens_no_circuit(is_warm: bool) 
     run_cluster(scenario, 3, services=chain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hanging", [{2}, {1, 2}], ids=["the canary", "every version"])
 def test_a_short_inherited_deadline_counts_only_if_peers_meet_it(hanging: set[int]) -> None:
     def services(machine: int) -> list[Service]:
@@ -81,6 +83,7 @@ def test_a_short_inherited_deadline_counts_only_if_peers_meet_it(hanging: set[in
     run_cluster(scenario, 3, services=services)
 
 
+@pytest.mark.slow
 def test_a_stalled_upload_casts_no_suspicion_and_a_dependency_opens_no_circuit() -> None:
     async def stalled() -> AsyncIterator[bytes]:
         await trio.sleep(5.0)

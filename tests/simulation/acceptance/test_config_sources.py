@@ -46,6 +46,7 @@ def test_a_broken_file_stops_a_first_start(tmp_path: Path, name: str, text: str)
     run_cluster(scenario, 2, first=1, seeds=1)
 
 
+@pytest.mark.slow
 def test_doctor_reports_missing_and_broken_files_until_they_are_corrected(tmp_path: Path) -> None:
     file = tmp_path / "shop.toml"
 
@@ -69,6 +70,7 @@ def test_doctor_reports_missing_and_broken_files_until_they_are_corrected(tmp_pa
     run_cluster(scenario, 2, first=1, seeds=1)
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize(("client", "has_hook"), [(True, True), (False, False)])
 def test_nothing_runs_until_the_url_has_been_read(client: bool, has_hook: bool) -> None:
     seen: list[object] = []
@@ -115,6 +117,7 @@ def test_nothing_runs_until_the_url_has_been_read(client: bool, has_hook: bool) 
         run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: [shop] * number)
 
 
+@pytest.mark.slow
 def test_voters_that_cannot_reach_the_url_form_a_cluster_and_say_why_they_are_not_ready() -> None:
     async def scenario(cluster: Cluster) -> None:
         for number in range(3):

@@ -106,6 +106,7 @@ def test_each_event_is_copied_once_whatever_is_rebuilt_restored_or_imported(seed
         await steps.check()
 
 
+@pytest.mark.slow
 def test_what_a_rebuilt_provider_has_let_expire_is_reported(seed: int) -> None:
     @simulate(seed)
     async def scenario(world: Clusters) -> None:
@@ -126,6 +127,7 @@ def test_what_a_rebuilt_provider_has_let_expire_is_reported(seed: int) -> None:
         assert "may have lost events" in await finding_of(eu)
 
 
+@pytest.mark.slow
 def test_one_backup_can_be_restored_any_number_of_times(seed: int) -> None:
     @simulate(seed)
     async def scenario(world: Clusters) -> None:
@@ -151,6 +153,7 @@ async def outlast_retention(cluster: Cluster, topic: str) -> None:
             await trio.sleep(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("added", ["stock.*", "stock.taken"])
 def test_an_added_topic_has_not_lost_what_expired_before(added: str, seed: int) -> None:
     @simulate(seed, accounts={}, policy=OPEN_POLICY)
@@ -169,6 +172,7 @@ def test_an_added_topic_has_not_lost_what_expired_before(added: str, seed: int) 
         assert not (await status_of(eu, token=eu.token("microos-admin")))["lost_at"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("expires", ["before", "meanwhile"])
 def test_a_topic_that_is_denied_from_the_start_reports_what_expires_meanwhile(
     expires: str, seed: int
@@ -198,6 +202,7 @@ def test_a_topic_that_is_denied_from_the_start_reports_what_expires_meanwhile(
         assert bool(status["lost_at"]) == (expires == "meanwhile")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["order.*", "order.paid"])
 @pytest.mark.parametrize("backup", ["complete", "early", "default"])
 def test_waiting_events_that_a_rebuilt_provider_lacks_are_reported(
@@ -229,6 +234,7 @@ def test_waiting_events_that_a_rebuilt_provider_lacks_are_reported(
         assert (await status_of(eu))["lost_at"] == status["lost_at"]  # It is reported only once.
 
 
+@pytest.mark.repetitive
 @pytest.mark.guarantee("peering", "Topics that wait")
 @pytest.mark.parametrize("obstacle", ["withdrawn", "removed", "denied", "quota"])
 def test_one_topic_waits_while_the_others_go_on(obstacle: str, seed: int) -> None:

@@ -92,6 +92,7 @@ def test_an_endpoint_with_a_scope_or_a_stream_is_not_offered(runs_it_too: bool, 
     run(scenario, seed, {"eu": (1, cart) if runs_it_too else (1,), "us": (1, cart)})
 
 
+@pytest.mark.slow
 def test_a_call_to_an_endpoint_with_a_scope_does_not_fail_over(seed: int) -> None:
     vault = microos.Service("vault")
 
@@ -234,6 +235,7 @@ ENDINGS: dict[str, Any] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("peering", "The credential")
 @pytest.mark.parametrize("operation", ENDINGS)
 def test_an_export_stays_ended_on_a_member_that_restarts_alone(operation: str, seed: int) -> None:
@@ -286,6 +288,7 @@ def test_a_provider_without_a_quorum_serves_calls_for_an_hour(seed: int) -> None
 # What the operator sees.
 
 
+@pytest.mark.slow
 def test_an_imported_instance_warns_while_its_calls_fail(seed: int) -> None:
     async def scenario(world: Clusters) -> None:
         eu = world["eu"]

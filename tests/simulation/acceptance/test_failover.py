@@ -75,6 +75,7 @@ async def findings(world: Clusters, check: str) -> list[str]:
     return [each.problem for each in found if each.check == check]
 
 
+@pytest.mark.repetitive
 @pytest.mark.guarantee("peering", "No failover by default")
 @pytest.mark.parametrize("is_peered_first", [False, True])
 def test_calls_stay_whatever_happens_to_our_own_instances(seed: int, is_peered_first: bool) -> None:
@@ -191,6 +192,7 @@ def test_a_service_of_two_other_clusters_needs_a_name_or_failover(seed: int) -> 
     run(scenario, seed, layouts, accounts={"ann": []})
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("peering", "What doesn't fail over")
 @pytest.mark.parametrize("has_split", [False, True])
 def test_only_calls_that_mean_the_same_everywhere_fail_over(seed: int, has_split: bool) -> None:
@@ -268,6 +270,7 @@ def test_only_calls_that_mean_the_same_everywhere_fail_over(seed: int, has_split
     assert len(seen) == 15
 
 
+@pytest.mark.repetitive
 @pytest.mark.guarantee("peering", "What doesn't fail over")
 @pytest.mark.parametrize("fault", ["handler", "crash", "hang"])
 @pytest.mark.parametrize("first", ["eu", "us"])
@@ -302,6 +305,7 @@ def test_a_call_that_may_have_started_stays_in_that_cluster(
     assert set(payment.started) == {first}
 
 
+@pytest.mark.slow
 def test_a_task_of_a_service_that_is_only_imported_is_refused(seed: int) -> None:
     payment = Payment()
     shop = microos.Service("shop")
@@ -390,6 +394,7 @@ def test_a_resumed_saga_does_not_fail_over_before_its_first_step(seed: int) -> N
     assert payment.started == ["us", "eu"]  # In its first attempt, it wasn't a saga yet.
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("peering", "What doesn't fail over")
 def test_a_handler_that_serves_another_cluster_does_not_fail_over(seed: int) -> None:
     payment = Payment()
@@ -445,6 +450,7 @@ def test_add_says_which_calls_leave_and_what_it_has_removed(seed: int) -> None:
     run(scenario, seed, layouts)
 
 
+@pytest.mark.slow
 def test_calls_that_should_name_a_cluster_are_reported_as_such(seed: int) -> None:
     payment = Payment()
 

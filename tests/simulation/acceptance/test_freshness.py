@@ -78,6 +78,7 @@ def test_a_node_that_keeps_up_with_a_busy_cluster_is_never_stale(role: str) -> N
     run_cluster(scenario, 4, first=0, settings=microos.Settings.lan())
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("config-and-locks", "Reads and staleness")
 def test_a_client_is_stale_while_its_only_member_is_behind() -> None:
     async def scenario(cluster: Cluster) -> None:

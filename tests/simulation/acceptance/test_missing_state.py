@@ -155,6 +155,7 @@ def test_the_newest_copy_wins_and_is_never_replaced_by_an_older_one() -> None:
     run_cluster(scenario, 5, first=3)
 
 
+@pytest.mark.slow
 def test_a_member_remembers_a_change_that_no_other_entry_has_followed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -169,6 +170,7 @@ def test_a_member_remembers_a_change_that_no_other_entry_has_followed() -> None:
     run_cluster(scenario, 3)
 
 
+@pytest.mark.slow
 def test_a_restarted_member_catches_up_first_if_there_is_a_quorum() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -180,6 +182,7 @@ def test_a_restarted_member_catches_up_first_if_there_is_a_quorum() -> None:
     run_cluster(scenario, 3, services=lambda _: [rate_service([])])
 
 
+@pytest.mark.slow
 def test_a_postponed_hook_may_wait_for_its_node(seed: int) -> None:
     patient = microos.Service("patient")
 

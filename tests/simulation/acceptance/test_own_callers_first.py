@@ -199,6 +199,7 @@ def test_an_importer_cannot_open_circuits_behind_an_exported_handler(seed: int) 
     scenario()
 
 
+@pytest.mark.slow
 def test_one_own_call_that_hangs_does_not_shut_importers_out(seed: int) -> None:
     work = microos.Service("work")
 

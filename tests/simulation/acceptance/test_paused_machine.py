@@ -55,6 +55,7 @@ class Exporter:
         return handle
 
 
+@pytest.mark.repetitive
 @pytest.mark.guarantee("background-tasks", "Paused machines")
 @pytest.mark.parametrize("seconds", [11.0, 18.0, 3600.0, 30 * 86400.0])
 @pytest.mark.parametrize(("voters", "has_client"), TOPOLOGIES)
@@ -106,6 +107,7 @@ def test_a_task_still_times_out_after_a_pause() -> None:
     run_cluster(scenario, 1, seeds=1, services=lambda _: [exporter.service])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_cut_off", "overlap"), [(False, 1.0), (True, 15.0)])
 def test_a_worker_that_was_paused_alone_stops_its_attempt(is_cut_off: bool, overlap: float) -> None:
     exporter = Exporter()

@@ -204,6 +204,7 @@ def test_health_is_real_and_a_call_never_crosses_twice(seed: int) -> None:
     run(scenario, seed, {"eu": (1,), "us": (1,), "asia": (1, rate.service)})
 
 
+@pytest.mark.slow
 def test_a_relayed_call_does_not_fail_over_to_a_third_cluster(seed: int) -> None:
     rate = Rate()
     broken = microos.Service("rate")
@@ -256,6 +257,7 @@ def test_overload_is_still_overload_on_the_other_side(seed: int) -> None:
     assert "CircuitOpenError" not in outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("peering", "Events")
 @pytest.mark.seeds(2)
 def test_events_cross_both_ways_in_order_and_exactly_once(seed: int) -> None:
@@ -540,6 +542,7 @@ def test_a_request_that_waits_for_events_gets_none_after_the_export_has_ended(se
     run(scenario, seed, {"eu": (1,), "us": (1,)})
 
 
+@pytest.mark.slow
 def test_events_bypass_a_node_that_is_cut_off_from_the_provider(seed: int) -> None:
     async def scenario(world: Clusters) -> None:
         us = world["us"]
@@ -572,6 +575,7 @@ def test_a_pattern_is_copied_as_long_as_the_export_covers_it(seed: int) -> None:
     run(scenario, seed, {"eu": (1,), "us": (1,)})
 
 
+@pytest.mark.slow
 def test_calls_bypass_a_node_that_is_cut_off_but_need_no_quorum(seed: int) -> None:
     service = microos.Service("rate")
 

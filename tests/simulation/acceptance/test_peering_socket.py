@@ -48,6 +48,7 @@ async def traffic(node: microos.Node) -> AsyncIterator[Counter[str]]:
         is_over = True
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("peering", "One round trip")
 def test_a_burst_takes_one_round_trip_however_long_the_peering_was_idle(seed: int) -> None:
     @testing.clusters({"eu": (3,), "us": (1, rate)}, seed=seed, backend="trio")
@@ -83,6 +84,7 @@ def test_a_rolling_deployment_of_the_provider_fails_no_call(seed: int) -> None:
     scenario()
 
 
+@pytest.mark.slow
 def test_restarting_a_forwarder_or_changing_the_peering_fails_no_call(seed: int) -> None:
     @testing.clusters({"eu": (3,), "us": (1, rate)}, seed=seed, backend="trio")
     async def scenario(world: Clusters) -> None:
@@ -116,6 +118,7 @@ def test_the_export_is_checked_for_each_call_on_an_open_socket(seed: int) -> Non
     scenario()
 
 
+@pytest.mark.slow
 def test_a_call_outlasts_a_short_outage_but_not_a_long_one(seed: int) -> None:
     @testing.clusters({"eu": (1,), "us": (1, rate)}, seed=seed, backend="trio")
     async def scenario(world: Clusters) -> None:

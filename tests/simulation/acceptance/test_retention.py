@@ -104,6 +104,7 @@ def test_retention_includes_downtime(way: str, size: int) -> None:
     run_cluster(scenario, size, within=LONG)
 
 
+@pytest.mark.slow
 def test_an_event_that_is_published_as_the_cluster_wakes_is_not_as_old_as_the_others() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -316,6 +317,7 @@ def test_downtime_does_not_use_up_the_wait_for_code_that_can_decode_an_event(
 # Tasks.
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("way", OUTAGES)
 def test_the_ttl_of_a_result_includes_downtime(way: str) -> None:
     service = Service("reports")
@@ -354,6 +356,7 @@ def nightly(runs: list[datetime]) -> Service:
     return service
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("way", [*OUTAGES, "restore"])
 @pytest.mark.parametrize("days", [1, 31, 365])
 def test_a_missed_tick_is_made_up_once_after_any_downtime(way: str, days: int) -> None:
@@ -376,6 +379,7 @@ def test_a_missed_tick_is_made_up_once_after_any_downtime(way: str, days: int) -
     run_cluster(scenario, 1, services=lambda _: [nightly(runs)], within=LONG)
 
 
+@pytest.mark.slow
 def test_a_schedule_that_a_running_cluster_finds_unclaimed_for_30_days_is_forgotten() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -409,6 +413,7 @@ def release(number: int) -> Service:
     return service
 
 
+@pytest.mark.slow
 def test_the_series_of_a_removed_endpoint_expires_in_the_caller_and_in_the_cluster() -> None:
     async def call(cluster: Cluster, number: int) -> None:
         await cluster[0].call(microos.remote(f"orders.count_{number}", returns=None))

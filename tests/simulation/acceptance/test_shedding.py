@@ -60,6 +60,7 @@ async def offer(
     return outcomes
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("caller", [0, 1])
 def test_only_the_excess_of_the_overloaded_endpoint_is_shed(caller: int) -> None:
     api = Api()
@@ -87,6 +88,7 @@ def test_only_the_excess_of_the_overloaded_endpoint_is_shed(caller: int) -> None
     run_cluster(scenario, 2, services=api.services)
 
 
+@pytest.mark.slow
 def test_calls_that_wait_for_their_rate_limit_get_nobody_shed() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)
@@ -102,6 +104,7 @@ def test_calls_that_wait_for_their_rate_limit_get_nobody_shed() -> None:
     run_cluster(scenario, 2, services=Api().services)
 
 
+@pytest.mark.slow
 def test_an_overloaded_service_sheds_calls_that_have_waited_in_its_socket() -> None:
     async def scenario(cluster: Cluster) -> None:
         await known(cluster, 1)

@@ -83,6 +83,7 @@ def test_a_backlog_drains_at_the_capacity_of_the_service(
     scenario()
 
 
+@pytest.mark.slow
 def test_a_backlog_for_one_key_does_not_hold_up_calls_to_other_instances(seed: int) -> None:
     printer, billing = microos.Service("printer"), microos.Service("billing")
     pools: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
@@ -183,6 +184,7 @@ def run_in_task(
     return outcome
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("kind", ["task", "step", "compensation", "cron", "event", "message"])
 def test_all_background_work_waits(kind: str, shedding: Shedding, seed: int) -> None:
     billing = microos.Service("billing")
@@ -255,6 +257,7 @@ WRITES: dict[str, Callable[[microos.Node], Awaitable[Any]]] = {
 }
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("kind", WRITES)
 def test_a_write_waits(kind: str, shedding: Shedding, seed: int) -> None:
     async def write() -> None:
@@ -267,6 +270,7 @@ def test_a_write_waits(kind: str, shedding: Shedding, seed: int) -> None:
     assert OVERLOAD <= seconds < OVERLOAD + 2
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize(
     "kind", ["deletes in bucket counts", "config changes", "lock requests", "enqueues", "events"]
 )
@@ -379,6 +383,7 @@ def test_a_write_that_is_never_refused_does_not_wait_for_others(
     assert seconds < 2
 
 
+@pytest.mark.slow
 def test_a_call_to_another_cluster_waits(shedding: Shedding, seed: int) -> None:
     billing = microos.Service("billing")
 
@@ -463,6 +468,7 @@ def test_a_service_that_hangs_still_fails(shedding: Shedding, seed: int) -> None
     assert seconds < 90
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", [10.0, 100.0])
 def test_a_circuit_that_was_left_open_does_not_fail_the_next_batch(
     outage: float, seed: int
@@ -541,6 +547,7 @@ def test_code_that_outlives_its_attempt_does_not_wait(
     scenario()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["cancellation", "shutdown", "lost lease"])
 def test_the_wait_ends_with_the_attempt(cause: str, shedding: Shedding, seed: int) -> None:
     billing = microos.Service("billing")

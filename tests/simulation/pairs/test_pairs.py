@@ -14,13 +14,13 @@ from tests.support.pairs.defects import Defect, conclude, is_known
 
 pytestmark = pytest.mark.sim
 
-QUICK_CASES = (
+SAMPLE_CASES = (
+    "three_machines partition restore_in_place",
     "one_machine peered policy clock_step",
     "one_machine canary deployment power_cut",
-    "three_machines partition restore_in_place",
     "daemons replaced_machine failing_check",
 )
-"""The cases that `make test` runs."""
+"""Cases that are the same on every seed. `make test` runs the first."""
 
 
 def check(case: Sequence[str], seed: int) -> None:
@@ -34,7 +34,8 @@ def check(case: Sequence[str], seed: int) -> None:
     conclude(problems, DEFECTS, case, replay)
 
 
-@pytest.mark.parametrize("case", QUICK_CASES, ids=lambda case: case.replace(" ", "+"))
+@pytest.mark.repetitive
+@pytest.mark.parametrize("case", SAMPLE_CASES, ids=lambda case: case.replace(" ", "+"))
 def test_the_shop_survives_a_few_combinations(case: str, seed: int) -> None:
     check(case.split(), seed)
 

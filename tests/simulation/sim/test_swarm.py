@@ -83,6 +83,7 @@ def test_drawn_run_survives_json(seed: int, nodes: int, seconds: int) -> None:
     assert (config, plan) == draw(seed, nodes, seconds, "cores")
 
 
+@pytest.mark.slow
 @given(SEEDS)
 @settings(max_examples=100, deadline=None)
 def test_no_fault_is_planned_in_the_quiet_tail(seed: int) -> None:

@@ -51,6 +51,7 @@ def test_the_setting_rejects_names_that_rules_could_not_cover(namespace: str) ->
         Settings.local(config={"namespace": namespace})
 
 
+@pytest.mark.slow
 def test_commands_ignore_the_namespace_of_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -57,6 +57,7 @@ def test_an_excessive_contract_is_rejected(definitions: list[Any], problem: str)
         generate_client(contract_of(*definitions))
 
 
+@pytest.mark.slow
 @pytest.mark.repetitive
 @pytest.mark.parametrize("keyword", ["anyOf", "prefixItems"])
 def test_a_list_of_types_does_not_multiply_what_is_nested_in_it(keyword: str) -> None:

@@ -54,6 +54,7 @@ def test_a_fake_is_held_to_the_contract(client: Any) -> None:
     assert closed.value.until == date(2030, 1, 1)
 
 
+@pytest.mark.slow
 def test_a_fake_serves_the_steps_and_compensations_of_a_cancelled_task(client: Any) -> None:
     visits = microos.Service("visits")
     has_added, may_stop = threading.Event(), threading.Event()

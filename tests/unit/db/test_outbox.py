@@ -237,6 +237,7 @@ class Receipt(sqlmodel.SQLModel, table=True):
     id: int | None = sqlmodel.Field(default=None, primary_key=True)
 
 
+@pytest.mark.slow
 def test_a_new_model_is_published_with_its_generated_key(engine: sa.Engine) -> None:
     Receipt.metadata.create_all(engine)
 
@@ -258,6 +259,7 @@ def test_a_new_model_is_published_with_its_generated_key(engine: sa.Engine) -> N
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_an_async_session_stores_values_as_they_were_before_its_flush(engine: sa.Engine) -> None:
     Receipt.metadata.create_all(engine)
 
@@ -397,6 +399,7 @@ def test_nothing_is_lost_when_the_server_is_killed_under_load(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_malformed_row_is_named_and_does_not_block_other_topics(
     engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -629,6 +632,7 @@ def test_no_row_becomes_a_message_for_celery(engine: sa.Engine) -> None:
     run_cluster(scenario, 1, settings=SETTINGS)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
 def test_a_forged_row_cannot_use_up_an_accounts_share_of_the_quota(engine: sa.Engine) -> None:
@@ -673,6 +677,7 @@ def test_a_forged_row_cannot_skip_the_checks_by_claiming_to_be_cancelled(engine:
     run_cluster(scenario, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("is_daemon", [False, True])
 def test_a_served_database_does_not_relay_a_denied_event(
@@ -751,6 +756,7 @@ def test_only_committed_tasks_are_enqueued_and_rejected_ones_let_them_pass(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
@@ -874,6 +880,7 @@ def test_a_task_from_the_outbox_behaves_like_a_direct_one(
     run_cluster(scenario, 2, settings=settings, services=services, seeds=1, first=1, within=300.0)
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
@@ -898,6 +905,7 @@ def test_requests_for_one_id_keep_their_order_while_the_first_awaits_its_depende
     run_cluster(scenario, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
@@ -1028,6 +1036,7 @@ OPERATIONS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
@@ -1121,6 +1130,7 @@ def test_a_handle_means_the_committed_task_and_not_an_older_one(
     run_cluster(scenario, 2, settings=settings, services=services, seeds=1, first=1, within=900.0)
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("databases", "Outboxes")
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
@@ -1162,6 +1172,7 @@ def test_waiting_reminders_let_other_ids_pass_and_any_process_can_change_them(
     run_cluster(scenario, 2, settings=microos.Settings.lan(task={"quota": limits.MIB}))
 
 
+@pytest.mark.repetitive
 @pytest.mark.usefixtures("in_virtual_time")
 @pytest.mark.sim
 @pytest.mark.parametrize("obstacle", ["none", "quota", "dependency"])
@@ -1287,6 +1298,7 @@ def test_only_tasks_that_may_be_in_the_table_depend_on_it(
     run_cluster(scenario, 1)
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_lookup_uses_the_index_of_ids_and_works_without_it(engine: sa.Engine) -> None:
     statements: list[str] = []

@@ -50,6 +50,7 @@ async def test_another_file_is_rejected_until_the_name_is_deregistered(
             await replace()
 
 
+@pytest.mark.slow
 async def test_a_health_check_does_not_wait_for_slow_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -78,6 +79,7 @@ async def test_a_health_check_does_not_wait_for_slow_requests(
             end.set()
 
 
+@pytest.mark.slow
 async def test_cancelling_serve_releases_the_name_and_closes_the_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

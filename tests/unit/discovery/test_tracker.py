@@ -91,6 +91,7 @@ def test_failed_instances_leave_the_rotation_within_two_intervals_whoever_checks
     run_cluster(scenario, 3)
 
 
+@pytest.mark.slow
 def test_a_failed_check_is_repeated_soon_and_then_less_often() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -435,6 +435,7 @@ async def test_new_group_starts_with_the_retained_events() -> None:
     assert handled == {"earliest": set(range(MANY + 1)), "latest": {MANY}}
 
 
+@pytest.mark.slow
 async def test_node_is_not_ready_before_its_subscribers_have_joined(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -452,6 +453,7 @@ async def test_node_is_not_ready_before_its_subscribers_have_joined(
             await node.wait_ready(timeout=1.0)
 
 
+@pytest.mark.slow
 async def test_subscription_survives_an_outage_of_the_store(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

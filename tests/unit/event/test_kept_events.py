@@ -128,6 +128,7 @@ def test_a_dead_letter_stays_until_it_is_retried_and_pins_nothing_else() -> None
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
 
 
+@pytest.mark.repetitive
 @pytest.mark.guarantee("durable-events", "Retention")
 @pytest.mark.parametrize("remedy", ["consumer", "delete", "size"])
 def test_a_full_share_refuses_only_the_topics_of_its_group(remedy: str) -> None:
@@ -342,6 +343,7 @@ def test_downtime_does_not_count_toward_the_time_for_which_a_loss_is_reported(
     )
 
 
+@pytest.mark.repetitive
 @pytest.mark.guarantee("durable-events", "Retention")
 @pytest.mark.parametrize("reader", [0, 1], ids=["member", "client"])
 def test_a_subscription_is_told_when_it_has_missed_events(reader: int) -> None:

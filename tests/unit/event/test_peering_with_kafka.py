@@ -12,6 +12,7 @@ from tests.support.scenarios.copying import finding_of, quote, rate, simulate, s
 pytestmark = pytest.mark.sim
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("side", ["eu", "us"])
 def test_topics_that_move_to_kafka_are_refused_while_calls_go_on(
     side: str, seed: int, monkeypatch: pytest.MonkeyPatch

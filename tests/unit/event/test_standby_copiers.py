@@ -41,6 +41,7 @@ def test_events_are_copied_while_any_forwarder_reaches_the_provider(seed: int) -
     scenario()
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize(("count", "size"), [(100, 10_000), (1, limits.EVENT_MAX - 10)])
 def test_a_backlog_crosses_a_thin_link_once(count: int, size: int, seed: int) -> None:

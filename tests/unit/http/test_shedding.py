@@ -191,6 +191,7 @@ def test_only_the_overloaded_route_is_shed(simulate: Simulate, prefix: str, uplo
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.repetitive
 @pytest.mark.parametrize("warm_up", [0, 60])
@@ -215,6 +216,7 @@ def test_many_routes_that_share_a_pool_are_shed_and_no_others(
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.repetitive
 def test_many_routes_recover_from_a_spike_while_another_hangs(simulate: Simulate) -> None:
@@ -233,6 +235,7 @@ def test_many_routes_recover_from_a_spike_while_another_hangs(simulate: Simulate
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.repetitive
 @pytest.mark.parametrize("cause", ["dependency", "uploads"])
@@ -256,6 +259,7 @@ def test_many_routes_that_slow_down_without_a_queue_are_not_shed(
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.repetitive
 @pytest.mark.parametrize(
@@ -356,6 +360,7 @@ async def hung_during(visitors: Visitors, visit: Callable[[], Awaitable[str]]) -
     return [each["route"] for each in logged_fields(visitors.cluster, "http.route_hung")[earlier:]]
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 def test_a_route_that_hangs_is_reported_until_it_recovers(simulate: Simulate) -> None:
     async def scenario(visitors: Visitors) -> None:

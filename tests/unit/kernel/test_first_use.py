@@ -86,6 +86,7 @@ def test_the_first_use_works_in_a_large_cluster(changes: dict[str, Any], use: st
     run_cluster(scenario, 4, first=3, services=lambda number: [stock] * (number == 1))
 
 
+@pytest.mark.repetitive
 @ROLES
 @pytest.mark.usefixtures("large")
 def test_a_hook_can_call_others_and_then_its_own_service_is_known(changes: dict[str, Any]) -> None:
@@ -109,6 +110,7 @@ def test_a_hook_can_call_others_and_then_its_own_service_is_known(changes: dict[
     run_cluster(scenario, 4, first=3, services=lambda number: services.get(number, []))
 
 
+@pytest.mark.slow
 def test_the_first_call_waits_for_records_that_take_seconds_to_arrive() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -125,6 +127,7 @@ def test_the_first_call_waits_for_records_that_take_seconds_to_arrive() -> None:
     run_cluster(scenario, 4, first=3, settings=settings, services=lambda n: [stock] * (n < 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("attribute", "value", "missing"),
     [
@@ -166,6 +169,7 @@ def test_tombstones_delay_no_news(monkeypatch: pytest.MonkeyPatch) -> None:
     run_cluster(scenario, 2, first=1, seeds=1, services=lambda number: services.get(number, []))
 
 
+@pytest.mark.slow
 def test_a_restarted_sole_voter_knows_the_services_of_its_clients() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -201,6 +205,7 @@ async def change_database_without(cluster: Cluster, number: int) -> None:
     await cluster.sleep(5)
 
 
+@pytest.mark.slow
 @pytest.mark.repetitive
 @pytest.mark.parametrize(
     ("preset", "latency", "silence"),
@@ -231,6 +236,7 @@ def test_hooks_get_the_current_config_although_the_network_is_late(
     )
 
 
+@pytest.mark.slow
 def test_without_a_quorum_hooks_still_run_before_the_node_has_opened() -> None:
     databases: list[str] = []
 

@@ -133,6 +133,7 @@ def test_only_the_old_logs_of_other_workers_are_cleaned_up(tmp_path: Path) -> No
     assert remaining == others | {recent, "shop.log", f"shop.pid{os.getpid()}.log"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "size", "kept"),
     [

@@ -368,6 +368,7 @@ def test_a_process_with_another_release_leads_to_the_upgrade_runbook() -> None:
     assert "upgrade runbook" in only_finding(changed("a", symptoms=symptoms)).advice
 
 
+@pytest.mark.slow
 def test_an_ignored_config_value_is_reported_until_it_is_corrected() -> None:
     async def problems(cluster: Cluster) -> list[str]:
         found = await cluster[0].monitor.findings(test_network=True)

@@ -30,6 +30,7 @@ def limit_bandwidth(world: Clusters, into: str, rate: int) -> None:
     hub.bottlenecks[into] = Bottleneck(hub.rules, rate)
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize(("sent", "returned"), [(8 * MIB, 0), (0, 8 * MIB)], ids=["up", "down"])
 def test_a_large_call_on_a_thin_link_leaves_the_peering_up(
     sent: int, returned: int, seed: int
@@ -50,6 +51,7 @@ def test_a_large_call_on_a_thin_link_leaves_the_peering_up(
     scenario()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_acknowledged", [False, True])
 @pytest.mark.parametrize("link", [("eu-n0", "us-n0"), ("us-n0", "eu-n0")], ids=["up", "down"])
 def test_a_silently_dropped_socket_is_replaced(
@@ -89,6 +91,7 @@ def test_a_call_that_was_not_written_completely_is_unavailable(seed: int) -> Non
     scenario()
 
 
+@pytest.mark.slow
 def test_large_calls_that_are_cancelled_halfway_leave_room_for_others(seed: int) -> None:
     @testing.clusters({"eu": (1,), "us": (1, rate)}, seed=seed, backend="trio")
     async def scenario(world: Clusters) -> None:

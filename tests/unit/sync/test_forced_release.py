@@ -41,6 +41,7 @@ def test_an_account_needs_the_scope_to_force_a_release() -> None:
     run_cluster(scenario, 1)
 
 
+@pytest.mark.slow
 def test_a_waiter_tries_again_if_a_snapshot_skips_its_grant_and_its_eviction() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()

@@ -260,6 +260,7 @@ def test_a_retry_is_not_prefetched() -> None:
     assert driver.running()[0] == failed
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize(("delay", "count"), [(0.1, 1), (0.7, 30)])
 def test_urgent_tasks_avoid_a_worker_that_has_frozen(delay: float, count: int) -> None:

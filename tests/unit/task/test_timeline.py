@@ -61,6 +61,7 @@ async def findings(node: Any) -> dict[str, str]:
     return {f"{each.check} {each.subject}": each.advice for each in found if each.kind == "task"}
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("library", [asyncio, trio])
 def test_the_timeline_and_the_findings_follow_a_saga(library: Any) -> None:
     orders, place, refund = shop(library.sleep)

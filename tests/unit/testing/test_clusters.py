@@ -119,6 +119,7 @@ def test_each_node_serves_its_exports_while_it_runs_and_can_be_reached(
     scenario()
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("options", [{"backend": "asyncio"}, {"backend": "trio", "accounts": {}}])
 @pytest.mark.usefixtures("traced_clusters")
 def test_a_call_and_an_event_cross_between_peered_clusters(options: Any, seed: int) -> None:

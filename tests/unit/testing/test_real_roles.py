@@ -25,6 +25,7 @@ async def test_a_healthy_cluster_has_no_findings(nodes: testing.Cluster) -> None
     assert len({nodes.wall_clock(number) for number in range(3)}) == 3
 
 
+@pytest.mark.slow
 @seeded_cluster(4)
 async def test_a_client_owns_no_keys(nodes: testing.Cluster) -> None:
     await nodes.leave(3)
@@ -36,6 +37,7 @@ async def test_a_client_owns_no_keys(nodes: testing.Cluster) -> None:
     assert not any(3 in nodes.replica_owners("carts", str(key)) for key in range(100))
 
 
+@pytest.mark.slow
 @seeded_cluster(3)
 async def test_a_client_leaves_the_port_of_a_seed_free(nodes: testing.Cluster) -> None:
     seed_address = nodes[2].address
@@ -46,6 +48,7 @@ async def test_a_client_leaves_the_port_of_a_seed_free(nodes: testing.Cluster) -
     assert nodes[2].address != seed_address
 
 
+@pytest.mark.slow
 @pytest.mark.repetitive
 @WITHOUT_DISK
 @seeded_cluster(4)
@@ -65,6 +68,7 @@ async def test_a_node_without_a_data_directory_never_uses_the_disk(
     assert len(node_ids) == 3
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize(
     "changes",
     [

@@ -33,6 +33,7 @@ SLOW_HANDLERS: dict[str, Callable[[Random], float]] = {
 }
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("endpoints", [1, 5])
 @pytest.mark.parametrize("kind", SERVERS)
 def test_an_overloaded_server_serves_what_it_can_and_recovers_at_once(
@@ -55,6 +56,7 @@ def test_an_overloaded_server_serves_what_it_can_and_recovers_at_once(
     assert tally(after, "ok") >= 0.93 * len(after)
 
 
+@pytest.mark.slow
 def test_a_slowly_growing_queue_does_not_become_the_usual_latency(seed: int) -> None:
     server = Server(seed, workers=1, cancels=False)
     server.offer(0, 2, CAPACITY / 2, COST)

@@ -137,6 +137,7 @@ def test_the_same_holds_for_more_traffic(before: float, after: float, rate: int,
     assert tally(later, "shed") <= 0.02 * len(later)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("in_flight", "stall"), [(150, 2.5), (150, 4), (100, 3.5), (200, 1.5)])
 @pytest.mark.parametrize("kind", ["calls", "web", "queued writes"])
 def test_one_stall_costs_a_batch_only_the_items_that_it_delays(

@@ -311,6 +311,7 @@ def test_a_block_may_end_in_another_context() -> None:
     assert current_span() is None
 
 
+@pytest.mark.slow
 def test_a_stopped_node_frees_its_spans() -> None:
     recorder = new_recorder()
     recorder.span("span", "work").end()

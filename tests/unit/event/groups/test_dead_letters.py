@@ -256,6 +256,7 @@ def test_an_event_can_be_skipped_after_its_dead_letter_was_rejected() -> None:
     run_cluster(scenario, 1, services=lambda _: [mailer.service])
 
 
+@pytest.mark.slow
 def test_a_consumer_that_stops_leaves_a_rejected_dead_letter_to_the_next_one() -> None:
     mailer = Mailer(1, {1: 1000})
 

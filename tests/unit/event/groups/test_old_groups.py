@@ -83,6 +83,7 @@ def test_a_new_group_replaces_the_one_that_was_abandoned_first(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.guarantee("shutdown-and-readiness", "Refused groups")
 def test_a_refused_process_does_not_serve_and_downtime_abandons_no_group(
     monkeypatch: pytest.MonkeyPatch,
@@ -194,6 +195,7 @@ async def checks(cluster: Cluster) -> set[str]:
     return {each.check for each in await cluster[0].monitor.findings()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_consumer", [True, False])
 def test_a_dead_letter_counts_beyond_retention_until_it_is_discarded(has_consumer: bool) -> None:
     group = Group("mailer", attempts=1)
@@ -221,6 +223,7 @@ def test_a_dead_letter_counts_beyond_retention_until_it_is_discarded(has_consume
     run_cluster(scenario, 2, first=1, seeds=1, settings=SETTINGS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", ["", "retry_one", "skip"])
 def test_a_failing_event_outlasts_retention_and_its_consumer(request_: str) -> None:
     group = Group("mailer", attempts=100)

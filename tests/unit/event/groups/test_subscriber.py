@@ -275,6 +275,7 @@ def test_event_in_progress_has_its_value_and_is_not_reported_as_failing() -> Non
     run_cluster(scenario, 1, services=lambda _: [shop])
 
 
+@pytest.mark.slow
 async def test_retry_starts_only_after_the_thread_of_the_previous_attempt_has_finished(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -169,6 +169,7 @@ def run(scenario: Any) -> None:
     run_cluster(scenario, 1, services=lambda _: [service], within=3600.0)
 
 
+@pytest.mark.repetitive
 @pytest.mark.sim
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_scan_whose_chunk_is_replaced_goes_on_in_the_replacement(reverse: bool) -> None:
@@ -191,6 +192,7 @@ def test_a_scan_whose_chunk_is_replaced_goes_on_in_the_replacement(reverse: bool
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 def test_a_pinned_log_still_has_the_chunks_that_were_replaced() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -210,6 +212,7 @@ def test_a_pinned_log_still_has_the_chunks_that_were_replaced() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 def test_an_unreadable_chunk_stays_and_does_not_stall_the_others() -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -231,6 +234,7 @@ def test_an_unreadable_chunk_stays_and_does_not_stall_the_others() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("group", ["stats", "mailer"], ids=["new group", "added topic"])
 def test_a_group_that_comes_to_need_events_during_their_scan_keeps_them(

@@ -268,6 +268,7 @@ def test_the_handler_that_blocks_the_event_loop_is_logged(caplog: pytest.LogCapt
     assert 0.2 < float(found.partition("seconds=")[2].split()[0]) < 60
 
 
+@pytest.mark.slow
 async def test_a_lagging_event_loop_without_a_handler_is_not_reported() -> None:
     diagnostics: list[object] = []
     loop = LoopMonitor()

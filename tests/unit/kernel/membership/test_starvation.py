@@ -40,6 +40,7 @@ def test_only_a_starved_node_waits_longer_for_a_handshake(blocked: float, supply
     run_cluster(scenario, 1, seeds=1)
 
 
+@pytest.mark.repetitive
 @pytest.mark.parametrize("loss", [0.0, 1.0])
 def test_a_cpu_advert_reaches_every_member_without_running_callbacks(loss: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -60,6 +61,7 @@ def test_a_cpu_advert_reaches_every_member_without_running_callbacks(loss: float
     run_cluster(scenario, 3)
 
 
+@pytest.mark.slow
 def test_an_advert_that_overload_causes_costs_one_datagram_per_member() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -82,6 +84,7 @@ def test_an_advert_that_overload_causes_costs_one_datagram_per_member() -> None:
     run_cluster(scenario, 3)
 
 
+@pytest.mark.slow
 def test_a_suspicion_causes_no_scans_of_the_directory_but_a_crash_does() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -113,6 +116,7 @@ def test_a_suspicion_causes_no_scans_of_the_directory_but_a_crash_does() -> None
     run_cluster(scenario, 3)
 
 
+@pytest.mark.slow
 def test_a_process_that_keeps_stalling_acts_on_suspicions_rarely_but_on_a_crash_soon() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def stall() -> None:

@@ -358,6 +358,7 @@ def test_data_arrives_in_both_directions_concurrently(
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
+@pytest.mark.slow
 @given(
     sizes=st.lists(st.integers(1, 40) | st.integers(16_000, 40_000), min_size=1, max_size=8),
     size_max=st.sampled_from([30, 16_384, 65_536]),

@@ -69,6 +69,7 @@ async def test_a_node_does_not_start_with_wrong_credentials(
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", ["KeyError: 'a bug'", "no response within"])
 async def test_a_node_starts_although_its_first_ping_crashes_or_hangs(
     engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, problem: str

@@ -231,6 +231,7 @@ def test_only_a_series_of_early_deaths_with_a_large_store_costs_the_keys(
     assert bool(logged_fields(run_cluster(scenario, 1), "kv.saved_keys_discarded")) != is_kept
 
 
+@pytest.mark.slow
 def test_a_full_container_never_holds_two_files_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(1)
     write = SimulatedTable.write
@@ -253,6 +254,7 @@ def test_a_full_container_never_holds_two_files_in_memory(monkeypatch: pytest.Mo
     cluster.run(scenario)
 
 
+@pytest.mark.slow
 def test_idle_nodes_keep_serving_while_a_node_that_stops_with_them_is_still_working() -> None:
     shop = microos.Service("shop")
     cluster = Cluster(3, services=lambda number: [shop] if number == 2 else [])
