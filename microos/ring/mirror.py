@@ -43,7 +43,7 @@ BATCH_BYTES = limits.MIB
 
 
 class SavedReplicas(msgspec.Struct, frozen=True, array_like=True):
-    """What an owner that shared the ring with others knew when it froze its replicas."""
+    """What an owner that shared the ring with others knew when it last wrote the header."""
 
     revision: Revision
     ring_epoch: int

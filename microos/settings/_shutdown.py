@@ -29,10 +29,7 @@ class ShutdownSettings(Section, frozen=True, kw_only=True):
     """
 
     stall_timeout: Seconds = 30.0
-    """Seconds without progress after which a stopping node abandons the data handover. One that
-    can save its in-memory keys does so earlier, ahead of a supervisor's kill: after 5 seconds
-    without progress, once its stop has taken 20 seconds, or this value less 10 if that is longer.
-    """
+    """Seconds without progress after which a stopping node abandons the data handover."""
 
 
 def grace_period_of(settings: ShutdownSettings) -> float:

@@ -10,9 +10,8 @@ node may exit:
     advancing                             keep waiting, and log the progress
     stalled, over the limit, or aborted   log what is at risk; exit with a `ShutdownError`
 
-Supervisors usually kill a process 30 s into its stop, and would take with it whatever has yet to be
-saved. So a feature saves its data as soon as its own handover has ended, and data that can be saved
-doesn't sit out a stall (`is_time_to_save`).
+A feature saves its data as soon as its own handover has ended. Until then, it has to keep that data
+safe from a supervisor's kill (`ShutdownSequence.expect_kill`).
 """
 
 from collections.abc import Callable, Mapping
@@ -29,15 +28,6 @@ FIRST_REPORT_DELAY = 0.5
 
 REPORT_INTERVAL = 5.0
 """Seconds between subsequent progress reports."""
-
-SAVE_AFTER = 20.0
-"""Seconds into a stop from which data is saved if its handover isn't advancing."""
-
-SAVE_MARGIN = 10.0
-"""Seconds that this leaves of the default `stall_timeout`, and also of a longer one."""
-
-LULL = 5.0
-"""Seconds without progress after which a handover isn't advancing."""
 
 REMEDIES = {
     "stalled": "check the remaining nodes with `microos doctor`",
@@ -67,8 +57,6 @@ class HandoverBacklog(msgspec.Struct, frozen=True, kw_only=True):
     """Whether abandoning the handover could lose data. If not, no warning or error is reported."""
     is_in_use: bool = False
     """Whether there is no recipient, but other stopping nodes run code that may need the data."""
-    can_be_saved: bool = False
-    """Whether the node can keep the data for its next process instead."""
 
     @property
     def is_pending(self) -> bool:
@@ -96,14 +84,14 @@ class HandoverTracker:
         self._settings = settings
         self._emit = emit
         self._started_at = now
-        self._advanced_at: dict[str, float] = {}
-        """When each handover last made progress."""
+        self._advanced_at = now
+        """When any handover last made progress."""
         self._report_at = now + FIRST_REPORT_DELAY
         self._current: dict[str, HandoverBacklog] = {}
         self._lowest: dict[str, int] = {}
         """The smallest `remaining` that each backlog has had."""
-        self._unfinished: dict[str, tuple[HandoverBacklog, float]] = {}
-        """What ended handovers have left behind, and for how long each had made no progress."""
+        self._unfinished: dict[str, HandoverBacklog] = {}
+        """What ended handovers have left behind."""
 
     @property
     def is_pending(self) -> bool:
@@ -122,9 +110,9 @@ class HandoverTracker:
             # Only a new minimum counts, or a backlog that goes up and down would never stall.
             if name not in previous or backlog.remaining < self._lowest[name]:
                 self._lowest[name] = backlog.remaining
-                self._advanced_at[name] = now
+                self._advanced_at = now
             elif backlog.marker != previous[name].marker:
-                self._advanced_at[name] = now
+                self._advanced_at = now
 
         if self.is_pending and now >= self._report_at:
             self._report_at = now + REPORT_INTERVAL
@@ -143,23 +131,16 @@ class HandoverTracker:
                     obstacle=backlog.obstacle,
                 )
 
-    def is_time_to_save(self, name: str, now: float) -> bool:
-        """Return whether a feature should save what it has, rather than wait for other nodes."""
-        backlog = self._current.get(name)
-        if backlog is None or not backlog.is_pending:
-            return True
-        patience = max(SAVE_AFTER, self._settings.stall_timeout - SAVE_MARGIN)
-        if backlog.is_in_use:
-            patience = max(patience, grace_period_of(self._settings))
-        save_at = max(self._started_at + patience, self._advanced_at[name] + LULL)
-        return backlog.can_be_saved and now >= save_at
+    def is_waiting_for(self, name: str) -> bool:
+        """Like `is_pending`, but for one feature's data."""
+        return name in self._current and self._current[name].is_pending
 
-    def end(self, name: str, now: float, *, is_saved: bool) -> None:
+    def end(self, name: str, *, is_saved: bool) -> None:
         """Stop tracking a handover. Saved data is only reported if the nodes that stay miss it."""
         self._backlogs.pop(name, None)
         backlog = self._current.pop(name, None)
         if backlog is not None and (backlog.has_recipient or not is_saved):
-            self._unfinished[name] = (backlog, now - self._advanced_at[name])
+            self._unfinished[name] = backlog
 
     def reason_to_give_up(self, now: float) -> str:
         """Return `timeout` or `stalled` if the node should stop waiting, or an empty string."""
@@ -168,8 +149,7 @@ class HandoverTracker:
             return "timeout"
         if any(backlog.is_in_use for backlog in self._current.values()):
             now -= grace_period_of(self._settings)  # Waiting for application code isn't a stall.
-        advanced_at = max(self._advanced_at.values(), default=self._started_at)
-        return "stalled" if now >= advanced_at + self._settings.stall_timeout else ""
+        return "stalled" if now >= self._advanced_at + self._settings.stall_timeout else ""
 
     def conclude(self, node_name: str, reason: str) -> ShutdownError | None:
         """Log any data that wasn't handed over, and return an error if a recipient existed.
@@ -177,15 +157,12 @@ class HandoverTracker:
         Args:
             reason: Why the node stopped waiting early, as a key of `REMEDIES`. Empty if it didn't.
         """
-        reason = reason or "stalled"  # Nothing else ends one handover ahead of the others.
-        stall_timeout = self._settings.stall_timeout
-        left = {name: (backlog, stall_timeout) for name, backlog in self._current.items()}
         incomplete = []
-        for name, (backlog, stalled_for) in (self._unfinished | left).items():
+        for name, backlog in (self._unfinished | self._current).items():
             if not backlog.is_at_risk:
                 continue
             if backlog.has_recipient:
-                cause = self._explain(reason, min(round(stalled_for, 1), stall_timeout))
+                cause = self._explain(reason)
                 if backlog.obstacle:
                     cause += f": {backlog.obstacle}"
                 self._log_incomplete(name, backlog, cause)
@@ -222,9 +199,9 @@ class HandoverTracker:
             reason="no running node is available to receive the data",
         )
 
-    def _explain(self, reason: str, stalled_for: float) -> str:
+    def _explain(self, reason: str) -> str:
         if reason == "stalled":
-            return f"the handover made no progress for {stalled_for:g} s"
+            return f"the handover made no progress for {self._settings.stall_timeout:g} s"
         if reason == "timeout":
             return f"shutdown.drain_timeout ({self._settings.drain_timeout:g} s) expired"
         return "the shutdown was aborted"

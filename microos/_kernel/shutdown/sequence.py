@@ -34,6 +34,9 @@ from microos.settings._shutdown import grace_period_of
 POLL_INTERVAL = 0.05
 """Seconds between polls of the handovers."""
 
+KILL_EXPECTED_AFTER = 5.0
+"""Seconds into a stop from which it may be killed. Docker allows 10, and Kubernetes 30."""
+
 CLEANUP_TIMEOUT = 15.0
 """The total timeout in seconds for all `on_leave` tasks. Cancelling them loses no user data."""
 
@@ -153,9 +156,11 @@ class ShutdownSequence:
     def expect_kill(self, is_expected: bool) -> None:
         """Have the features make their data safe now, and keep it so, while they go on serving it.
 
-        A stop that waits for long tasks may outlast the patience of systemd or Kubernetes, which
-        then kill every process. The tasks use the data until then, so it can't simply be saved.
+        A stop that waits for long tasks or a long handover may outlast the patience of systemd or
+        Kubernetes, which then kill every process. The data is in use until then, so it can't simply
+        be saved. Once this node's own stop has become long, a kill stays expected.
         """
+        is_expected = is_expected or self._is_stop_long()
         if is_expected != self._expects_kill:
             self._expects_kill = is_expected
             for callback in self._on_kill_expected:
@@ -194,6 +199,9 @@ class ShutdownSequence:
 
     def _has_begun(self) -> bool:
         return self._members.shutdown_started_at < inf
+
+    def _is_stop_long(self) -> bool:
+        return self._clock.now() >= self._members.shutdown_started_at + KILL_EXPECTED_AFTER
 
     def _is_permanent(self) -> bool:
         is_last_run = self._settings.leave_on_stop or self._settings.data_dir is None
@@ -320,7 +328,7 @@ class ShutdownSequence:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._end_work, deadline, work_ended)
             while not work_ended.is_set():
-                handovers.poll(self._clock.now())
+                self._poll(handovers)
                 with self._clock.timeout(POLL_INTERVAL):
                     await work_ended.wait()
 
@@ -328,16 +336,20 @@ class ShutdownSequence:
         """Poll the handovers and run the savers. Return why the wait was cut short, if it was."""
         savers = dict(self._savers)
         while True:
-            now = self._clock.now()
-            handovers.poll(now)
-            reason = handovers.reason_to_give_up(now)
+            self._poll(handovers)
+            reason = handovers.reason_to_give_up(self._clock.now())
             for name in list(savers):
-                if reason or handovers.is_time_to_save(name, now):
+                if reason or not handovers.is_waiting_for(name):
                     is_saved = await savers.pop(name)(self._last_step_deadline())
-                    handovers.end(name, now, is_saved=is_saved)
+                    handovers.end(name, is_saved=is_saved)
             if reason or not handovers.is_pending:
                 return reason
             await self._clock.sleep(POLL_INTERVAL)
+
+    def _poll(self, handovers: HandoverTracker) -> None:
+        if self._is_stop_long():
+            self.expect_kill(True)
+        handovers.poll(self._clock.now())
 
     async def _end_work(self, deadline: float, ended: trio.Event) -> None:
         """Give application code until `deadline` to finish, then let the features clean up."""

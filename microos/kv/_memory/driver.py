@@ -283,9 +283,11 @@ class StoreDriver(StoreCoordinator):
         self.core.anti_entropy.shorten_grace(self.scheduler.now())
         self._alarm.moved()
         backlog = handover_backlog(self._kernel, self.core)
-        if backlog is not None and self.mirror is not None and self.mirror.is_complete:
-            return replace(backlog, is_at_risk=False)
-        return backlog
+        if backlog is None or self.mirror is None or not self.mirror.is_complete:
+            return backlog
+        # A file keeps our replicas, but the owners that stay would still miss them.
+        is_missed = self.mirror.is_shared and backlog.has_recipient
+        return replace(backlog, is_at_risk=backlog.is_at_risk and is_missed)
 
     def _announce_progress(self, core: StoreCore) -> None:
         """Announce fill progress, so that draining nodes see it even before a slot is complete."""

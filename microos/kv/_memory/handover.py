@@ -203,8 +203,7 @@ def _backlog_of_own_slots(kernel: Kernel, core: StoreCore, slots: int) -> Handov
 
     # If nobody can take the slots, keep serving them to the stopping nodes that may still use them.
     is_final = _is_final_pair(kernel, core)
-    can_be_saved = _can_save(kernel)
-    is_stranded = can_be_saved and _is_stranded(kernel)
+    is_stranded = can_save(kernel) and _is_stranded(kernel)
     has_no_taker = is_final or is_stranded or not recipients_of(kernel)
     working = _still_working(kernel) if has_no_taker else []
     if working:
@@ -216,15 +215,14 @@ def _backlog_of_own_slots(kernel: Kernel, core: StoreCore, slots: int) -> Handov
             obstacle=f"still finishing their work: {', '.join(map(core.name_of, working))}",
             is_at_risk=store.has_application_data and not is_final,
             is_in_use=True,
-            can_be_saved=can_be_saved,
         )
     backlog = _transfer_backlog(kernel, core, slots, description)
     if backlog is None:
         return None
-    return replace(backlog, has_recipient=not has_no_taker, can_be_saved=can_be_saved)
+    return replace(backlog, has_recipient=not has_no_taker)
 
 
-def _can_save(kernel: Kernel) -> bool:
+def can_save(kernel: Kernel) -> bool:
     """Return whether this node can save its replicas, and is expected to return with them."""
     settings = kernel.settings
     has_file = settings.data_dir is not None and settings.kv.mirror
@@ -280,15 +278,32 @@ def _transfer_backlog(
     down = [owner for owner in ring.holdings if not core.is_up(owner)]
     # A stopping node may be filling replicas too, if the ring keeps it as its second member.
     filled = [view.entries_filled for view in kernel.members.adverts.views() if view.entries_filled]
+    replacing_at = kernel.runtime.clock.now() if _is_replacing_an_owner(kernel, ring) else None
     return HandoverBacklog(
         remaining=remaining,
         description=description,
         has_recipient=bool(recipients),
         # Any change to the marker counts as progress. That includes detecting and replacing a dead
         # replica owner, even if no data is transferred.
-        marker=(ring.number, len(down), filled),
+        marker=(ring.number, len(down), filled, replacing_at),
         obstacle=_obstacle(kernel, core, recipients, down),
         is_at_risk=store.has_application_data,  # Cached data can be recomputed.
+    )
+
+
+def _is_replacing_an_owner(kernel: Kernel, ring: Ring) -> bool:
+    """Return whether a silent owner's time is running out, after which the handover can go on.
+
+    That may take longer than `stall_timeout`. If we gave up meanwhile, the slots that we share with
+    that owner would be left with one replica, which is too few to keep their keys.
+    """
+    if not kernel.log.has_leader or ring.paused:
+        return False
+    overdue_since = kernel.runtime.clock.now() - kernel.settings.ring.replace_after
+    return any(
+        view.state == "suspect" or (view.state == "dead" and view.since > overdue_since)
+        for view in kernel.members.adverts.views()
+        if ReplicaOwner(view.node_id, view.boot) in ring.holdings
     )
 
 

@@ -4,7 +4,10 @@
                                        └─────▶ the next process restores it (`saved_keys.py`)
 
 A member that shares the ring with others has no table while it runs. If it still owns slots when it
-stops, it writes one from its frozen replicas (`sealing.py`).
+stops, it writes one from its frozen replicas (`sealing.py`). But a long stop may be killed before it
+gets that far, and freezing early would end a handover that could have finished. So a member that
+expects a kill keeps a *shared* table while it goes on serving. That table always has what sealing
+would have written, including the header's account of the replicas, and no worker reads it.
 
 Invariants:
 
@@ -29,6 +32,7 @@ from math import ceil, inf
 from typing import NoReturn
 
 import trio
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
@@ -40,6 +44,7 @@ from microos._kernel.kernel import Kernel
 from microos._kernel.storage.files import storage_error
 from microos._kernel.storage.tables import TABLE_PREFIX, TableDirectory, TableWriter
 from microos.gossip.members import MemberState
+from microos.kv._memory.handover import can_save
 from microos.ring.mirror import HEADER, MirrorHeader, changes_in, contents_of
 from microos.ring.replica import Replica
 from microos.ring.ring import ReplicaOwner
@@ -77,7 +82,7 @@ def _prefix_of(owner: ReplicaOwner) -> str:
 
 
 class KeyMirror:
-    """Keeps a table equal to the node's store, for as long as the node is alone or frozen."""
+    """Keeps a table equal to the node's store, while it is alone, frozen or expects a kill."""
 
     def __init__(self, kernel: Kernel, tables: TableDirectory) -> None:
         self._kernel = kernel
@@ -88,6 +93,10 @@ class KeyMirror:
         """The store that should be mirrored. After a failure, it has no table for a while."""
         self._table: TableWriter | None = None
         self._draft: TableWriter | None = None
+        self.is_shared = False
+        """Whether the table was begun for a running owner of a ring that has other owners."""
+        self._described: object = None
+        """What `_changed_header` last found, to compare with the next time."""
         self._wants_sync = False
         self._synced: TableWriter | None = None
         """The table, if its header has `is_synced`."""
@@ -127,8 +136,13 @@ class KeyMirror:
             self._has_removed_predecessors = True
 
         store = self._store_to_mirror(replica)
-        if store is not self._store:
+        # Workers may have a sole owner's table open, so that one can't become a shared one.
+        is_shared = self.is_shared
+        if not replica.is_frozen:
+            is_shared = replica.loaded is None and list(replica.ring.holdings) != [replica.me]
+        if store is not self._store or is_shared != self.is_shared:
             self._withdraw()
+            self.is_shared = is_shared
             self._store = store
             self._retry_at = inf
             self._begin_draft()
@@ -143,7 +157,7 @@ class KeyMirror:
             store, saved = replica.loaded
             is_needed = replica.is_frozen or saved is None
             return store if is_needed and self.has_room_for_two_tables else None
-        if replica.is_frozen:
+        if replica.is_frozen or (self._wants_sync and can_save(self._kernel)):
             return replica.store if replica.me in replica.ring.holdings else None
         is_alone = list(replica.ring.holdings) == [replica.me] and not self._has_peers()
         return replica.store if is_alone else None
@@ -158,13 +172,17 @@ class KeyMirror:
     def publish(self) -> None:
         """Write the store's latest changes, or else withdraw the table."""
         store = self._store
-        if store is None or not store.unpublished:
+        if store is None or store.unpublished is None:
+            return
+        header = self._changed_header() if self.is_shared else None
+        if not store.unpublished and header is None:
             return
         changes = changes_in(store)
         try:
-            for table in (self._table, self._draft):
-                if table is not None:
-                    table.write(changes)
+            if self._draft is not None:
+                self._draft.write(changes)
+            if self._table is not None:
+                self._table.write(changes if header is None else changes | {HEADER: header})
             if self._synced is not None:
                 self._synced.sync()
         except OSError as error:
@@ -175,6 +193,21 @@ class KeyMirror:
         self._write_count += 1
         if self._write_count % CHECK_AFTER_WRITES == 0:
             self._check_table()
+
+    def _changed_header(self) -> bytes | None:
+        """Return a new header if the replicas have changed in a way that no entry shows."""
+        replica = self._replica
+        assert replica is not None
+        if self._table is None:
+            return None
+        # The clock runs all the time, but it only stands in for the promises.
+        saved = replica.describe_for_saving(self._clock.now())
+        promised = max(replica.promises.highest.values(), default=b"")
+        description = (saved and replace(saved, stamp=0), promised)
+        if description == self._described:
+            return None
+        self._described = description
+        return self._header(is_synced=self._table is self._synced)
 
     # Called when the node starts or stops.
 
@@ -197,6 +230,8 @@ class KeyMirror:
     def keep_synced(self, is_wanted: bool) -> None:
         """Start or stop syncing every change, which blocks the node for as long as that takes."""
         self._wants_sync = is_wanted
+        if self._replica is not None:
+            self.follow(self._replica)
         self._has_work.set()
 
     async def _update_syncing(self) -> None:
@@ -303,6 +338,7 @@ class KeyMirror:
 
         self._remove(self._table)
         self._table = self._draft
+        self._described = None
         self._draft = None
         # Workers mark the keys that they read in the table, so that eviction can spare those.
         self._store.was_read_elsewhere = self._table.take_mark

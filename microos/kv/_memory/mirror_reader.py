@@ -75,8 +75,8 @@ class MirrorReader:
         if encoded_header is None:
             return None  # It is still a draft.
         header = decode_header(encoded_header)
-        if header.is_sealed:
-            return None  # Its writer needn't be alone, and won't withdraw it any more.
+        if header.is_sealed or header.replicas is not None:
+            return None  # Its writer needn't be alone, and won't withdraw it before others write.
         return _OpenMirror(owner, table, header.now - header.timer)
 
     def read(self, span_name: str, names: Sequence[bytes]) -> list[bytes | None] | None:

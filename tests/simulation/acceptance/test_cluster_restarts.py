@@ -19,6 +19,7 @@ import trio
 from microos import Settings
 from microos.errors import NoQuorumError, ShutdownError, UnavailableError, UncertainError
 from tests.support.simulator.scenario import Cluster, run_cluster
+from tests.support.tuning import tune
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
@@ -39,9 +40,6 @@ GAPS = {"together": (0.0,), "overlapping": (0.05, 0.3, 0.7, 1.5, 2.5), "in turn"
 
 KILL_AFTER = 10.0
 """Seconds that Docker gives a process to stop."""
-
-SAVED_WITHIN = 23.0
-"""Seconds in which a stop with no work left saves its keys, since Kubernetes kills it after 30."""
 
 INTERRUPTIONS = ("stop all", "stop one", "crash one", "crash all")
 
@@ -131,6 +129,29 @@ class Sessions:
                     await self.cluster.sleep(gap)
                 if gap and self.running:
                     await self.change()
+
+    async def stop_or_kill(self, numbers: Sequence[int], limit: float) -> list[int]:
+        """Stop machines under a supervisor, and return those that it has killed after `limit`."""
+        cluster = self.cluster
+        stopping = list(numbers)
+
+        async def stop(number: int) -> None:
+            await cluster.stop(number)
+            stopping.remove(number)
+
+        async with trio.open_nursery() as nursery:
+            for number in numbers:
+                self.running.remove(number)
+                nursery.start_soon(stop, number)
+            kill_at = cluster.now + limit
+            while stopping and cluster.now < kill_at:
+                await cluster.sleep(1.0)
+                if self.running:
+                    await self.change()
+            for number in stopping:
+                cluster.crash(number, power=self.random.random() < 0.5)
+            nursery.cancel_scope.cancel()
+        return stopping
 
     def crash(self, number: int) -> None:
         self.running.remove(number)
@@ -329,9 +350,9 @@ def test_a_silent_machine_does_not_keep_the_others_from_saving_their_keys(
     run(scenario, size, seed)
 
 
-@pytest.mark.parametrize(("silent_one", "limit"), [("voter", SAVED_WITHIN), ("other", KILL_AFTER)])
+@pytest.mark.parametrize("silent_one", ["voter", "other"])
 def test_one_of_two_machines_saves_its_keys_in_time_if_the_other_is_silent(
-    seed: int, silent_one: str, limit: float
+    seed: int, silent_one: str
 ) -> None:
     async def scenario(sessions: Sessions) -> None:
         cluster = sessions.cluster
@@ -343,18 +364,60 @@ def test_one_of_two_machines_saves_its_keys_in_time_if_the_other_is_silent(
         cluster.partition([silent], [stopping])
         sessions.crash(silent)
 
-        async def stop() -> None:
-            with suppress(ShutdownError):
-                await sessions.stop([stopping], "in turn")
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(stop)
-            await cluster.wait_until(lambda: bool(cluster.logged("kv.keys_saved")), limit)
+        await sessions.stop_or_kill([stopping], KILL_AFTER)
         cluster.heal()
         await sessions.start([silent, stopping])
         await sessions.go_on()
 
     run(scenario, 2, seed)
+
+
+@pytest.mark.guarantee("stopping-every-machine", "Saved keys")
+@pytest.mark.parametrize("limit", [KILL_AFTER, 30.0, inf])
+def test_a_long_handover_keeps_the_keys_whether_it_is_killed_or_finishes(
+    seed: int, limit: float
+) -> None:
+    async def scenario(sessions: Sessions) -> None:
+        cluster = sessions.cluster
+        photos = {f"photo {number}": bytes(32 * 1024) for number in range(240)}
+        await cluster[0].kv.bucket("photos", bytes).put_many(photos)
+        stopping = sessions.shuffled()[:2]
+        began = cluster.now
+
+        killed = await sessions.stop_or_kill(stopping, limit)
+
+        assert bool(killed) == (limit < inf)
+        assert cluster.now - began >= min(limit, 30.0)
+        await sessions.start(killed, gap_max=0.0)
+        await sessions.go_on()
+        bucket = cluster[sessions.running[0]].kv.bucket("photos", bytes)
+        assert await bucket.get_many(photos) == photos
+
+    cluster = run(scenario, 5, seed, tune(SETTINGS, kv={"transfer_rate": 64 * 1024}))
+
+    assert not cluster.logged("node.handover_incomplete")
+
+
+@pytest.mark.parametrize("limit", [30.0, inf])
+def test_a_stop_keeps_the_keys_however_long_it_takes_to_replace_a_silent_owner(
+    seed: int, limit: float
+) -> None:
+    async def scenario(sessions: Sessions) -> None:
+        cluster = sessions.cluster
+        silent, stopping = [each for each in sessions.shuffled() if each != cluster.leader()][:2]
+        cluster.partition([silent], [each for each in sessions.running if each != silent])
+        sessions.crash(silent)
+        began = cluster.now
+
+        killed = await sessions.stop_or_kill([stopping], limit)
+
+        assert cluster.now - began >= 30.0
+        await sessions.start(killed)
+        await sessions.go_on()
+
+    cluster = run(scenario, 5, seed, tune(SETTINGS, gossip={"suspicion_factor": 40.0}))
+
+    assert not cluster.logged("node.handover_incomplete")
 
 
 def test_a_machine_that_leaves_for_good_waits_out_a_partition_to_hand_over(seed: int) -> None:

@@ -464,7 +464,7 @@ PLANTED_BUGS = (
         name="drains-for-a-fixed-time",
         breaks="A stopping node gives up its handover after 15 s, although it makes progress.",
         module="microos._kernel.shutdown.handover",
-        text="now >= advanced_at + self._settings.stall_timeout",
+        text="now >= self._advanced_at + self._settings.stall_timeout",
         replacement="now >= self._started_at + 15.0",
         scenario="rollout",
         violates=("safety rollout.handover",),

@@ -240,7 +240,7 @@ def test_a_partition_during_the_handover_is_an_error_and_not_the_end_of_the_clus
 
     (incomplete,) = logged_fields(cluster, "node.handover_incomplete")
     assert incomplete["at_risk"] == "4 keys in 1024 slots"
-    assert "made no progress for" in incomplete["reason"]
+    assert "made no progress for 30 s" in incomplete["reason"]
     assert logged_fields(cluster, "kv.keys_saved")
 
 
