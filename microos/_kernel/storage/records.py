@@ -199,7 +199,7 @@ def read_segment(data: bytes, salt: int) -> SegmentContents:
 
     # The unused part of a segment is filled with zeros. Valid data, such as the header's CRC, can
     # end in zeros too, and `max` keeps those from counting as unused.
-    data_end = max(batches_end, len(data.rstrip(b"\0")))
+    data_end = max(batches_end, zeros_start(data))
 
     # Any data after the last valid record is either a torn write of the next batch, or corruption.
     corrupt_at = None
@@ -213,6 +213,17 @@ def read_segment(data: bytes, salt: int) -> SegmentContents:
     return SegmentContents(
         tuple(batches), end=batches_end, used=data_end, corrupt_at=corrupt_at, is_cut_off=is_cut_off
     )
+
+
+def zeros_start(data: bytes) -> int:
+    """Return the offset at which the zeros at the end of a segment begin."""
+    # Most of the last segment is unused. `rstrip` alone would look at each of those bytes, and
+    # delay every start by tens of milliseconds, so skip whole blocks first.
+    block = bytes(16 * SECTOR)
+    end = len(data)
+    while data.endswith(block, 0, end):
+        end -= len(block)
+    return len(data[:end].rstrip(b"\0"))
 
 
 def intact_records(data: bytes, identity: DirectoryIdentity) -> list[WalRecord | None]:
@@ -229,7 +240,7 @@ def intact_records(data: bytes, identity: DirectoryIdentity) -> list[WalRecord |
 
 
 def _scan(data: bytes, salt: int) -> Iterator[WalRecord | None]:
-    used = len(data.rstrip(b"\0"))
+    used = zeros_start(data)
     offset = HEADER_SIZE
     record = None
     is_at_boundary = True

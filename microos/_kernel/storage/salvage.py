@@ -33,6 +33,7 @@ from microos._kernel.storage.records import (
     decode_header,
     intact_records,
     read_segment,
+    zeros_start,
 )
 from microos._kernel.storage.recovery import SUFFIX, segment_name
 from microos._kernel.storage.snapshot import decode_snapshot, read_snapshot, repair_padding
@@ -151,7 +152,7 @@ def _bytes_written(segment: bytes) -> int:
     """Return where a segment's data ends, and its preallocated zeros begin."""
     header = decode_header(segment)
     if header is None:
-        return len(segment.rstrip(b"\0"))
+        return zeros_start(segment)
     # A record that has only lost its padding in a power cut ends with zeros, but is valid.
     return read_segment(segment, header.salt).used
 

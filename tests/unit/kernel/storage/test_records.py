@@ -16,6 +16,7 @@ from microos._kernel.storage.records import (
     encode_header,
     read_segment,
     salt_of,
+    zeros_start,
 )
 from tests.support.log_history import IDENTITY
 
@@ -156,3 +157,9 @@ def test_corrupt_header_is_rejected(offset: int) -> None:
     data[offset] ^= 0x40
 
     assert decode_header(bytes(data)) is None
+
+
+@pytest.mark.parametrize("written", [b"", b"a", b"a" + bytes(20_000) + b"b"], ids=len)
+def test_only_the_zeros_at_the_end_are_unused(written: bytes) -> None:
+    for unused in (0, 1, 8191, 8192, 8193, 100_000):
+        assert zeros_start(written + bytes(unused)) == len(written)
