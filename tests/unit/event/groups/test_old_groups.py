@@ -83,7 +83,6 @@ def test_a_new_group_replaces_the_one_that_was_abandoned_first(
     )
 
 
-@pytest.mark.slow
 @pytest.mark.guarantee("shutdown-and-readiness", "Refused groups")
 def test_a_refused_process_does_not_serve_and_downtime_abandons_no_group(
     monkeypatch: pytest.MonkeyPatch,
