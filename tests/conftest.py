@@ -7,7 +7,7 @@ import shlex
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -33,8 +33,8 @@ from tests.support.servers.databases import DATABASES, Server, running
 from tests.support.servers.kafka import KafkaServer, running_kafka
 from tests.support.servers.programs import extend_path
 
-# By default, a collection starts after every 700 new objects, which makes collecting the tests and
-# parsing source files much slower.
+# By default, a collection starts after every 700 new objects, which makes parsing source files
+# much slower.
 gc.set_threshold(20_000)
 
 extend_path()
@@ -82,21 +82,28 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_sessionstart() -> None:
     """Keep Hypothesis from drawing the literals in our source code, except when it explores.
 
-    It parses every imported module to find them, which takes seconds in each process, and the
-    examples would depend on which modules the earlier tests happened to import.
+    It parses every module that a test imports to find them, which takes seconds in each process,
+    and the examples would change with any literal in those modules.
     """
     if settings().derandomize:
         none = Constants()
         providers._get_local_constants = lambda: none
+        providers.constants_from_imports = lambda modules: none
 
 
-def pytest_collection_finish() -> None:
-    """Hide the collected tests from the garbage collector.
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the tests from the garbage collector, both while they are collected and afterwards.
 
     Each full collection would otherwise pause the nodes of the running test for 0.3 s.
     """
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

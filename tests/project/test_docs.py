@@ -5,6 +5,7 @@ import importlib
 import re
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -71,6 +72,7 @@ def table_rows(page: str) -> list[str]:
     return [line for line in text.splitlines() if line.startswith("| ")]
 
 
+@cache
 def log_event_calls() -> list[tuple[str, set[str]]]:
     """Return the event name and the field names of each call to `log_event`."""
     calls = []

@@ -134,20 +134,22 @@ def test_a_package_offers_only_its_exports(name: str) -> None:
 
 def test_every_public_name_has_a_docstring() -> None:
     exported = exports()  # This imports the modules that are searched below.
-    documented = {
-        name
-        for module in list(sys.modules)
-        if module.startswith("microos.")
-        for name, has_docstring in assignments(syntax_of(module).body)
-        if has_docstring
-    }
+    modules = {name: each for name, each in sys.modules.items() if name.startswith("microos.")}
+
+    def is_documented_constant(name: str) -> bool:
+        return any(
+            (name, True) in assignments(syntax_of(path).body)
+            for path, module in modules.items()
+            if name in vars(module)  # Parsing the others would take seconds.
+        )
+
     missing = [
         name
         for name, value in exported.items()
         if not (
             value.__doc__
             if inspect.isclass(value) or inspect.isfunction(value)
-            else name.rpartition(".")[2] in documented
+            else is_documented_constant(name.rpartition(".")[2])
         )
     ]
 

@@ -66,7 +66,8 @@ def test_a_word_names_things_only_where_it_has_its_one_meaning(word: str) -> Non
         module = path.relative_to(ROOT / "microos").as_posix()
         if module.startswith(tuple(HOMES[word].split())):
             continue
-        definitions = DEFINITION.findall(path.read_text(encoding="utf-8"))
+        text = path.read_text(encoding="utf-8")
+        definitions = DEFINITION.findall(text) if word in text.lower() else []  # Only for speed.
         names = [path.stem, *(function or attribute for function, attribute in definitions)]
         strays += [f"{module}: {name}" for name in names if word in name.lower()]
 
