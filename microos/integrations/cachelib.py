@@ -5,6 +5,7 @@ SESSION_CACHELIB = BucketCache("sessions", secret_key=SECRET_KEY)
 CACHE_TYPE = "microos.integrations.flask.create_cache"
 """
 
+import pickle
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from math import inf
@@ -15,6 +16,7 @@ from microos._base.python.extras import missing_extra
 from microos.errors import LimitError
 from microos.integrations._buckets import HASHED, hashed, require_usable_name
 from microos.integrations._frameworks import logger
+from microos.integrations._pickles import load_pickle
 from microos.integrations._signed_bucket import PAYLOAD_MAX, SignedBucket
 
 try:
@@ -25,6 +27,16 @@ except ImportError as error:
 
 __all__ = ["BucketCache"]
 __dir__ = dir_of_exports(globals())
+
+
+class _Serializer(RedisSerializer):
+    def loads(self, value: bytes | None) -> Any:
+        if value is None or not value.startswith(b"!"):  # This prefix marks a pickle.
+            return super().loads(value)
+        try:
+            return load_pickle(value[1:])
+        except pickle.PickleError:
+            return None
 
 
 class BucketCache(BaseCache):
@@ -61,7 +73,7 @@ class BucketCache(BaseCache):
         >>> config = {"SESSION_TYPE": "cachelib", "SESSION_CACHELIB": sessions}
     """
 
-    serializer: BaseSerializer = RedisSerializer()
+    serializer: BaseSerializer = _Serializer()
     """Converts values to bytes, like cachelib's Redis backend. `CACHE_SERIALIZER` replaces it."""
 
     def __init__(

@@ -33,6 +33,7 @@ from microos.integrations.celery._cluster import (
     require_plain_url,
     with_node,
 )
+from microos.integrations.celery._unpickling import replace_unpickler
 from microos.ring.entry import CELERY_RESULTS
 from microos.task._functions.current import running_attempt
 
@@ -48,6 +49,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def __init__(self, *arguments: Any, url: str | None = None, **options: Any) -> None:
         require_plain_url("result_backend", url or URL)
         super().__init__(*arguments, url=url, **options)
+        replace_unpickler()
         effect = "a late retry may hide a failure"
         read_internal(
             KeyValueStoreBackend, "_set_with_state", None, project="Celery", effect=effect

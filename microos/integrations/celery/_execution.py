@@ -68,6 +68,7 @@ from microos.integrations.celery._cluster import (
 )
 from microos.integrations.celery._routing import id_with_suffix, require_own_task
 from microos.integrations.celery._stored import remove_arguments
+from microos.integrations.celery._unpickling import replace_unpickler
 from microos.task._client.submission import GeneratedId
 from microos.task._functions.current import RunningAttempt, running_attempt
 from microos.task._functions.function import TaskOptions
@@ -160,6 +161,7 @@ class _Delivery:
             envelope["headers"]["expires"] = None
         is_redelivered = assignment.checkpoint is not None or assignment.interruptions > 0
         properties = envelope["properties"]
+        replace_unpickler()
         message = Message(
             body,
             content_type=envelope["content-type"],

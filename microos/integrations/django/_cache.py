@@ -31,6 +31,7 @@ from microos._base.values.times import to_seconds
 from microos.errors import UnavailableError, UncertainError
 from microos.integrations._buckets import HASHED, hashed, require_usable_name
 from microos.integrations._frameworks import logger
+from microos.integrations._pickles import load_pickle
 from microos.integrations._signed_bucket import PAYLOAD_MAX
 from microos.integrations.django._cache_lock import CacheLock
 from microos.integrations.django._signing import signed_bucket
@@ -534,7 +535,7 @@ def _key_of(payload: bytes) -> Any:
 
 
 def _value_of(payload: bytes) -> Any:
-    return pickle.loads(payload.partition(b"\n")[2])
+    return load_pickle(payload.partition(b"\n")[2])
 
 
 def _fnmatch_pattern_of(pattern: str) -> str:
