@@ -107,7 +107,7 @@ from microos.task._client.assignments import Assignment
 from microos.task._functions.context import AppOrigin, task_caller
 from microos.task._functions.current import running_attempt
 from microos.task._functions.function import BoundTask, task_modules
-from microos.task._functions.loaded_code import only_importing, pin_lazy_imports, require_unchanged
+from microos.task._functions.loaded_code import only_importing, pin_later_imports, require_unchanged
 from microos.task._workers.attempt import AttemptEnd, AttemptHost, LocalAttempt
 from microos.trace._instrumentation import instrument
 
@@ -699,7 +699,7 @@ def load_application(
         web_apps = [_create_app(origin) for origin in application.origins]
         services = _import_services(application)
         middleware = pickle.loads(application.middleware)
-    pin_lazy_imports()
+    pin_later_imports(application.code)
     return LoadedApplication(services, middleware, web_apps)
 
 

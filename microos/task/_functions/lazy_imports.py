@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
+from pathlib import Path
 
 
 def pending_imports() -> list[str]:
@@ -25,6 +26,23 @@ def find_module(name: str) -> ModuleSpec | None:
         if (parent := find_module(package)) and parent.submodule_search_locations:
             # Given its full name, a namespace package would look for its parent in `sys.modules`.
             return PathFinder.find_spec(last, list(parent.submodule_search_locations))
+    return None
+
+
+def find_metadata(name: str, path: str) -> str | None:
+    """Return the `METADATA` file of the distribution that has installed a module, if there is one.
+
+    `importlib.metadata.packages_distributions` would read them all, which can take a second.
+    """
+    file = Path(path)
+    root = file.parents[name.count(".") + (file.stem == "__init__")]
+    line = f"\n{file.relative_to(root).as_posix()},".encode()
+    # Only an optimization: most distributions are named after their package.
+    package = name.partition(".")[0].lower()
+    for folder in sorted(root.glob("*.dist-info"), key=lambda x: package not in x.name.lower()):
+        with suppress(OSError):
+            if line in b"\n" + (folder / "RECORD").read_bytes():
+                return str(folder / "METADATA")
     return None
 
 

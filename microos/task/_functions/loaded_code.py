@@ -5,8 +5,11 @@ Python keeps no record of what it has read, so we hash the files while the appli
 imported. Opening the node would be too late: a lazy node opens at the first request, and
 `gunicorn --preload` forks workers with the old code for as long as it runs.
 
-A `lazy import` reads its files even later, perhaps in the middle of a task. We therefore hash those
-too, and keep the application's in memory, from where a child imports them if they have changed.
+A `lazy import` reads its files even later, so we also hash those that it will read.
+
+A child loads only what its tasks need at first, and may import the rest in the middle of a task,
+lazily or inside a function. It therefore keeps the source of the application's other modules that
+the worker knows. Any module that the worker doesn't know comes from disk, as it would there.
 
 Only a file's contents count, so reinstalling or touching it changes nothing.
 """
@@ -25,7 +28,12 @@ from typing import Any, NamedTuple
 from xxhash import xxh3_64_hexdigest
 
 from microos._base.failures.exceptions import is_microos_module
-from microos.task._functions.lazy_imports import find_module, imports_in, pending_imports
+from microos.task._functions.lazy_imports import (
+    find_metadata,
+    find_module,
+    imports_in,
+    pending_imports,
+)
 
 HASHED_MAX = 1 << 20
 """How many bytes of a file are hashed along with its size. A compiled library can be huge."""
@@ -57,15 +65,14 @@ class CodeChanged(BaseException):
 _loaded: dict[str, tuple[object, ModuleFile | None]] = {}
 """Each module's `__spec__`, which `importlib.reload` replaces, and its file if that matters."""
 
-
-class _DeferredModule(NamedTuple):
-    file: ModuleFile
-    source: bytes | None
-    """None for a library or a compiled module, which we don't keep."""
-
-
-_deferred: dict[str, _DeferredModule | None] = {}
+_deferred: dict[str, ModuleFile | None] = {}
 """What each name that a lazy import leads to was when we first saw it. None if it had no file."""
+
+_VERSION = " version"
+"""Follows a library's name in the key of the file that has its version.
+
+That file stands for the modules that the library imports in turn, which are too many to hash.
+"""
 
 
 def remember_code(importing: str = "") -> None:
@@ -82,7 +89,7 @@ def loaded_code() -> dict[str, ModuleFile]:
     """Return the files of the application's modules, and of the libraries that its tasks import."""
     # What the server and the node have imported since then varies from one worker to the next.
     _add_new_modules(with_libraries=False)
-    deferred = {name: each.file for name, each in _deferred.copy().items() if each is not None}
+    deferred = {name: file for name, file in _deferred.copy().items() if file is not None}
     return deferred | {name: file for name, (_, file) in _loaded.copy().items() if file is not None}
 
 
@@ -112,15 +119,20 @@ def only_importing(code: dict[str, ModuleFile]) -> Iterator[None]:
     for name, file in loaded_code().items():
         if name in code and file.digest != code[name].digest:
             raise CodeChanged(file.path)
-    for name, module in _deferred.copy().items():
-        if module is None:  # It may have been deleted.
+    for name, deferred in _deferred.copy().items():
+        if deferred is None:  # It may have been deleted.
             require_unchanged(name, code)
 
 
-def pin_lazy_imports() -> None:
-    """Have the lazy imports of this process and its forks ignore any later change to the files."""
-    if _deferred:
-        sys.meta_path.insert(0, _DeferredFinder())
+def pin_later_imports(code: dict[str, ModuleFile]) -> None:
+    """Keep the tasks of this process and its forks from importing other versions of `code`."""
+    sources = {}
+    for name, file in code.items():
+        source = None if name in sys.modules else _application_source(name, file.path)
+        if source is not None and _digest_of(source, len(source)) == file.digest:
+            sources[name] = source
+    if sources or _deferred:
+        sys.meta_path.insert(0, _PinnedFinder(code, sources))
 
 
 def require_unchanged(name: str, code: dict[str, ModuleFile]) -> None:
@@ -139,18 +151,27 @@ class _ImportGuard:
         require_unchanged(name, self._code)
 
 
-class _DeferredFinder:
+class _PinnedFinder:
     """Supplies the kept source of a module whose file has changed, and leaves the rest alone."""
 
+    def __init__(self, code: dict[str, ModuleFile], sources: dict[str, bytes]) -> None:
+        self._code = code
+        self._sources = sources
+
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        module = _deferred.get(name)
-        if module is None or not module.file.has_changed():
-            return None
-        if module.source is None:
-            # This fails the attempt. An `ImportError` could be taken for a missing option.
-            raise RuntimeError(str(CodeChanged(module.file.path)))
-        loader = _KeptSourceLoader(name, module.file.path, module.source)
-        return spec_from_file_location(name, module.file.path, loader=loader)
+        if target is not None:
+            return None  # `importlib.reload` asks for what is on disk.
+        if name in self._sources:
+            file = self._code[name]
+            if not file.has_changed():
+                return None
+            loader = _KeptSourceLoader(name, file.path, self._sources[name])
+            return spec_from_file_location(name, file.path, loader=loader)
+        for deferred in (_deferred.get(name), _deferred.get(name + _VERSION)):
+            if deferred is not None and deferred.has_changed():
+                # This fails the attempt. An `ImportError` could be taken for a missing option.
+                raise RuntimeError(str(CodeChanged(deferred.path)))
+        return None
 
 
 class _KeptSourceLoader(SourceFileLoader):
@@ -173,8 +194,8 @@ def _add_new_modules(*, with_libraries: bool) -> None:
             digest = _digest(path)
             file = ModuleFile(os.path.abspath(path), digest) if digest else None
             deferred = None if name in _loaded else _deferred.get(name)
-            if deferred is not None and deferred.file.path == os.path.abspath(path):
-                file = deferred.file  # The file may have changed since it was imported.
+            if deferred is not None and deferred.path == os.path.abspath(path):
+                file = deferred  # The file may have changed since it was imported.
             # `_is_known` uses the spec to notice a module that was imported anew.
             _loaded[name] = attributes.get("__spec__"), file
     _add_deferred_modules(with_libraries=with_libraries)
@@ -196,13 +217,20 @@ def _add_deferred_modules(*, with_libraries: bool) -> None:
         if is_library and not with_libraries:
             continue
         file = ModuleFile(os.path.abspath(spec.origin), _digest(spec.origin))
-        source = None
-        if not is_library and file.path.endswith(".py"):
-            with suppress(OSError):
-                source = Path(file.path).read_bytes()
-                is_package = spec.submodule_search_locations is not None
-                names += imports_in(source, name if is_package else package)
-        _deferred[name] = _DeferredModule(file, source) if file.digest else None
+        _deferred[name] = file if file.digest else None
+        if (source := _application_source(name, file.path)) is not None:
+            is_package = spec.submodule_search_locations is not None
+            names += imports_in(source, name if is_package else package)
+        elif is_library and (metadata := find_metadata(name, file.path)):
+            _deferred[name + _VERSION] = ModuleFile(metadata, _digest(metadata))
+
+
+def _application_source(name: str, path: str) -> bytes | None:
+    """Return the source of a module, unless it is a library, compiled or gone."""
+    if path.endswith(".py") and not _is_library(name, path):
+        with suppress(OSError):
+            return Path(path).read_bytes()
+    return None
 
 
 def _is_exempt(name: str) -> bool:
@@ -236,6 +264,10 @@ def _digest(path: str) -> str:
     try:
         with open(path, "rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
-            return xxh3_64_hexdigest(file.read(min(size, HASHED_MAX)), seed=size)
+            return _digest_of(file.read(min(size, HASHED_MAX)), size)
     except OSError:
         return ""  # It is in an archive, for example.
+
+
+def _digest_of(contents: bytes, size: int) -> str:
+    return xxh3_64_hexdigest(contents[:HASHED_MAX], seed=size)

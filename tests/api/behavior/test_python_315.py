@@ -79,6 +79,21 @@ async def test_only_the_declared_fields_of_the_records_in_a_frozendict_are_sent(
     assert await node.kv.bucket("b").get("k") == {"ann": {"name": "ann"}}
 
 
+@dataclass(frozen=True)
+class Tag:
+    name: str
+
+
+async def test_a_set_of_frozendicts_is_read_like_a_set_of_other_records(app: App) -> None:
+    node = await app.open()
+
+    for record, kind in [(Tag("a"), Tag), (frozendict(name="a"), frozendict[str, str])]:
+        await node.kv.bucket("tags").put("k", {record})
+
+        assert await node.kv.bucket("tags").get("k") == [{"name": "a"}]
+        assert await node.kv.bucket("tags", set[kind]).get("k") == {record}
+
+
 async def test_frozendicts_and_sentinels_make_cache_keys(app: App) -> None:
     forget_open_nodes()
     await app.open()

@@ -19,6 +19,7 @@ pytestmark = [
 FILES = {
     "jobs.py": """
 import microos
+lazy import installed
 lazy import library
 lazy import unused
 lazy from shop.namespace import prices
@@ -34,6 +35,10 @@ def work(name: str) -> str:
     "shop/namespace/prices.py": "from .. import rates\nRELEASE = 'old ' + rates.RELEASE",
     "shop/rates.py": "RELEASE = 'old'",
     "site-packages/library.py": "RELEASE = 'old'",
+    "site-packages/installed/__init__.py": "from .core import RELEASE",
+    "site-packages/installed/core.py": "RELEASE = 'old'",
+    "site-packages/other_name-1.dist-info/METADATA": "Version: old",
+    "site-packages/other_name-1.dist-info/RECORD": "installed/__init__.py,,\ninstalled/core.py,,",
 }
 
 MAIN = """
@@ -79,6 +84,20 @@ def test_a_child_lazily_imports_the_code_that_it_was_started_with(tmp_path: Path
     assert result.stdout == "old old\n", result.stderr
     assert "library.py has changed" in result.stderr
     assert not (tmp_path / "imported-unused").exists()
+
+
+@pytest.mark.linux("a fork server")
+def test_a_child_never_lazily_imports_a_library_that_has_been_upgraded(tmp_path: Path) -> None:
+    result = run_application(
+        tmp_path,
+        "pass",
+        "run('\"started\"')",
+        "deploy('site-packages/installed/core.py', *pathlib.Path().glob('*/*/METADATA'))",
+        "print(run('installed.RELEASE'))",
+    )
+
+    assert result.stdout == ""
+    assert "METADATA has changed" in result.stderr
 
 
 @pytest.mark.parametrize(
