@@ -14,8 +14,8 @@ import msgspec
 from microos._base import limits
 from microos._base.encoding.codec import encode_in_order
 from microos._base.values.shapes import ANY, Shape, shape_of
-from microos.config._layers import LocalSource, encode_documents, is_map
-from microos.config._lookup import find_keys, follow
+from microos.config._layers import LocalSource, encode_documents
+from microos.config._lookup import find_keys, follow, is_map
 from microos.config._merging import merge
 from microos.config._paths import document_name, spellings
 from microos.config._typed import lookup_field, parse_variable

@@ -22,11 +22,11 @@ from microos._kernel.formation.readiness import AWAITING_STATE
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.config._access import document_resource, require_write
-from microos.config._layers import is_map
 from microos.config._lookup import (
+    dotted_keys,
     find_keys,
-    follow,
     has_value,
+    is_map,
     keys_running_past,
     may_have_dotted_key,
     resolve,
@@ -43,6 +43,7 @@ from microos.config._paths import (
     BUILT_IN,
     DEFAULT,
     Namespaces,
+    document_name,
     over_default,
     parse_path,
     reject_namespace_prefix,
@@ -247,28 +248,30 @@ class ClusterDocuments:
     ) -> int:
         """Store an encoded value, or delete the value if `data` is None. See `Config.set`."""
         self.require_write(namespace, parse_path(path)[0])
+        if timeout is not None:
+            require_seconds("timeout", timeout)
+        deadline = self._clock.now() + (TIMEOUT if timeout is None else timeout)
         try:
-            # The path may name a dotted key that another node has just added. We would nest new
-            # maps beside it, so we first make sure that this replica isn't behind.
-            if self._leads_through_new_map(path, namespace):
-                if timeout is not None:
-                    require_seconds("timeout", timeout)
-                started = self._clock.now()
-                await self.catch_up(TIMEOUT if timeout is None else timeout)
-                if timeout is not None:
-                    timeout = max(0.0, started + timeout - self._clock.now())
-            return await self.commit(path, data, namespace, timeout, if_version, reason, secret)
+            while True:
+                seen = self._dotted_keys(path, namespace)
+                try:
+                    return await self.commit(
+                        path, data, namespace, timeout, if_version, reason, secret
+                    )
+                except ConflictError:
+                    if path.count(".") < 2:
+                        raise  # No key on this path can have a dot.
+                    # Another node may have added or removed such a key, so split the path again.
+                    await self.catch_up(max(0.0, deadline - self._clock.now()))
+                    if if_version is not None and self._dotted_keys(path, namespace) == seen:
+                        raise
+                timeout = max(0.0, deadline - self._clock.now())
         finally:
             del data  # A rejection's traceback leads here.
 
-    def _leads_through_new_map(self, path: str, namespace: str) -> bool:
-        """Return whether the last two segments of a path are both new to the stored document."""
-        name, *segments = path.split(".")
-        if len(segments) < 2 or namespace == BUILT_IN:
-            return False
-        item = self.state_machine.get(namespace, name)
-        document = None if item is None else msgspec.msgpack.decode(item.document)
-        return follow(document, segments).length < len(segments) - 1
+    def _dotted_keys(self, path: str, namespace: str) -> tuple[str, ...]:
+        item = self.state_machine.get(namespace, document_name(path))
+        return dotted_keys(path, None if item is None else item.document)
 
     async def commit(
         self,
@@ -332,6 +335,7 @@ class ClusterDocuments:
             secret: Whether to encrypt the value.
             keys: As for `commit`.
         """
+        if_dotted_keys = None if keys else self._dotted_keys(path, namespace)
         keys = keys or self._keys_to_write(path, namespace)
         name, *fields = keys
         # A document that exists can be deleted, whatever its name.
@@ -357,6 +361,7 @@ class ClusterDocuments:
                 author=author,
                 hlc=hlc,
                 reason=reason,
+                if_dotted_keys=if_dotted_keys,
             )
         if not fields:
             return PutDocument(
@@ -377,6 +382,7 @@ class ClusterDocuments:
             author=author,
             hlc=hlc,
             reason=reason,
+            if_dotted_keys=if_dotted_keys,
         )
 
     def earlier_value(

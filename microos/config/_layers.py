@@ -20,10 +20,9 @@ from microos._base import limits
 from microos._base.encoding.codec import encode_in_order
 from microos._base.values.shapes import Shape
 from microos._base.values.sizes import is_larger
-from microos._base.values.tags import UNSET, is_tag, mark_as_set
-from microos.config._secrets import is_encrypted
+from microos._base.values.tags import UNSET, mark_as_set
+from microos.config._lookup import is_map
 from microos.config._state_machine import count_values, is_plain
-from microos.config._unsettled import is_unsettled
 
 ConfigLayer = Literal["file", "url", "cluster", "environment", "override"]
 """The kinds of configuration source, from lowest to highest precedence."""
@@ -107,16 +106,6 @@ class LocalSource:
         elif age is None:
             state = "loading"
         return ConfigSource(self.layer, self.name, state, len(self.documents), age, self.error)
-
-
-def is_map(plain: Any) -> bool:
-    """Return whether plain data is a real map, rather than a single value stored as one."""
-    if not isinstance(plain, dict):
-        return False
-    if len(plain) != 1:
-        return True
-    (key,) = plain  # The key of each such value has a dot, which is quicker to look for.
-    return "." not in str(key) or not (is_encrypted(plain) or is_tag(plain) or is_unsettled(plain))
 
 
 def apply_changes(stored: Any, before: Any, after: Any) -> Any:

@@ -12,11 +12,12 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+import msgspec
+
 from microos._base import limits
-from microos._base.values.tags import UNSET
-from microos.config._layers import is_map
+from microos._base.values.tags import UNSET, is_tag
 from microos.config._secrets import MASK, SecretReader, is_encrypted, map_secrets
-from microos.config._unsettled import BLANK, unsettled_of
+from microos.config._unsettled import BLANK, is_unsettled, unsettled_of
 
 
 class Trail(NamedTuple):
@@ -26,6 +27,16 @@ class Trail(NamedTuple):
     """The number of segments that it covers."""
     steps: tuple[tuple[str, str], ...] = ()
     """Each piece of the path, with the key that it matches."""
+
+
+def is_map(plain: Any) -> bool:
+    """Return whether plain data is a real map, rather than a single value stored as one."""
+    if not isinstance(plain, dict):
+        return False
+    if len(plain) != 1:
+        return True
+    (key,) = plain  # The key of each such value has a dot, which is quicker to look for.
+    return "." not in str(key) or not (is_encrypted(plain) or is_tag(plain) or is_unsettled(plain))
 
 
 def _equal_keys(fields: dict[str, Any], name: str) -> Sequence[str]:
@@ -78,6 +89,17 @@ def find_keys(path: str, layers: Sequence[Any]) -> list[str]:
     trails = (follow(layer, segments[1:]) for layer in reversed(layers))
     trail = max(trails, key=lambda each: each.length, default=Trail())
     return [segments[0], *(key for _, key in trail.steps), *segments[1 + trail.length :]]
+
+
+def dotted_keys(path: str, document: bytes | None) -> tuple[str, ...]:
+    """Return the keys of a path in an encoded document, or none if each is a single segment.
+
+    The state machine uses this, so a change in the result needs a new storage format.
+    """
+    if document is None or not may_have_dotted_key(path, [document]):
+        return ()
+    keys = find_keys(path, [msgspec.msgpack.decode(document)])[1:]
+    return tuple(keys) if any("." in key for key in keys) else ()
 
 
 def keys_running_past(value: Any, path: str) -> dict[str, Any]:

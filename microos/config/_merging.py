@@ -16,8 +16,7 @@ from typing import Any
 from microos._base import limits
 from microos._base.encoding.json_text import describe_repeated_key
 from microos._base.values.tags import UNSET, mark_as_set
-from microos.config._layers import is_map
-from microos.config._lookup import follow, has_value
+from microos.config._lookup import follow, has_value, is_map
 from microos.config._unsettled import BLANK
 
 

@@ -38,6 +38,11 @@ class PatchDocument(msgspec.Struct, frozen=True, array_like=True, tag=2):
     author: str = ""
     hlc: int = 0
     reason: str = ""
+    if_dotted_keys: tuple[str, ...] | None = None
+    """What `dotted_keys` has to return for the path, as it did on the author's replica.
+
+    None matches anything. Entries of format 6 and earlier lack it.
+    """
 
 
 class DeleteDocument(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -50,6 +55,8 @@ class DeleteDocument(msgspec.Struct, frozen=True, array_like=True, tag=3):
     author: str = ""
     hlc: int = 0
     reason: str = ""
+    if_dotted_keys: tuple[str, ...] | None = None
+    """As in `PatchDocument`."""
 
 
 ConfigCommand = PutDocument | PatchDocument | DeleteDocument

@@ -28,6 +28,7 @@ from microos._base.security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._base.timing.hlc import to_unix_time
 from microos._base.types import Revision, SessionId, Version, pack_position
 from microos._base.values.tags import is_tag, mark_as_set
+from microos.config._lookup import dotted_keys
 from microos.config._messages import (
     ConfigCommand,
     DeleteDocument,
@@ -91,6 +92,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         _check_version(command, current, predecessor.version)
 
         old_document = None if current is None else current.document
+        _check_dotted_keys(command, old_document)
         new_document = _document_after(command, current)
         if isinstance(command, DeleteDocument) and new_document == old_document:
             return DocumentWritten(predecessor.version, predecessor.revision)  # Nothing to delete.
@@ -373,6 +375,22 @@ def _check_version(
         f"config document {command.name!r} is at version {version}{state}, not {expected}; reload "
         "the document and retry"
     )
+
+
+def _check_dotted_keys(command: ConfigCommand, document: bytes | None) -> None:
+    """Raise `ConflictError` if the path now splits into other keys than its author has seen.
+
+    We would otherwise nest maps beside a key such as `example.com` that has just been added. Only
+    the author can split the path again, because it has the files, and encrypts secrets by location.
+    """
+    if isinstance(command, PutDocument) or command.if_dotted_keys is None:
+        return
+    path = ".".join((command.name, *command.path))
+    if dotted_keys(path, document) != command.if_dotted_keys:
+        raise ConflictError(
+            f"config {path!r} was not changed, because a key on its path has just been added or "
+            "removed; retry"
+        )
 
 
 def _document_after(command: ConfigCommand, current: StoredDocument | None) -> bytes | None:

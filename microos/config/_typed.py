@@ -20,7 +20,7 @@ from microos._base.encoding.json_text import RepeatedKeyError, decode_json
 from microos._base.timing.duration import duration_seconds
 from microos._base.values import Codec, InvalidValueError
 from microos._base.values.shapes import ANY, Shape, members_of, union_of
-from microos.config._layers import is_map
+from microos.config._lookup import is_map
 from microos.config._merging import merge
 from microos.config._paths import spellings
 from microos.config._unsettled import (

@@ -16,7 +16,7 @@ import yaml
 
 from microos._base import limits
 from microos._base.encoding.json_text import describe_repeated_key
-from microos.config._layers import is_map
+from microos.config._lookup import is_map
 from microos.config._unsettled import BLANK, BOOLEAN_WORDS, FIELD, Unsettled, is_unsettled
 
 _TAG = "tag:yaml.org,2002:"

@@ -39,6 +39,29 @@ def test_config_watch_sees_a_change_on_any_node_within_three_heartbeats() -> Non
     run_cluster(scenario)
 
 
+@pytest.mark.seeds(3)
+def test_a_path_never_nests_beside_a_dotted_key_that_another_node_is_adding() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+
+        async def add_key(name: str) -> None:
+            versions["map"] = await cluster[0].config.set(f"{name}.hosts", {"a.com": 1})
+
+        async def set_path(name: str, delay: float) -> None:
+            await cluster.sleep(delay)
+            versions["path"] = await cluster[1].config.set(f"{name}.hosts.a.com", 2)
+
+        for number in range(10):
+            name, versions = f"shop{number}", {}
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(add_key, name)
+                nursery.start_soon(set_path, name, number / 2000)
+            latest = await cluster[2].config.read_latest(f"{name}.hosts")
+            assert latest.value == {"a.com": 2 if versions["path"] > versions["map"] else 1}
+
+    run_cluster(scenario, 3)
+
+
 IDLE = {
     # Probes and the periodic membership sync.
     "gossip.Ping",

@@ -527,17 +527,37 @@ async def test_a_value_that_two_layers_spell_differently_is_in_its_map_once(
     assert config.get("shop.limits") == {"a": 2, "b": 1}
 
 
-async def test_a_write_reaches_a_dotted_key_that_the_replica_has_yet_to_get(
-    nursery: trio.Nursery,
+@pytest.mark.parametrize("before", [{}, {"a": {"b": {}}}])
+@pytest.mark.parametrize(
+    ("write", "expected"),
+    [
+        (lambda config, path: config.set(path, 2), {"a.b.com": 2}),
+        (lambda config, path: config.set(path, 2, secret=True), {"a.b.com": 2}),
+        (lambda config, path: config.set(path, 2, if_version=2), {"a.b.com": 2}),
+        (lambda config, path: config.delete(path), {}),
+    ],
+)
+async def test_a_write_reaches_a_dotted_key_that_is_added_just_before_it(
+    before, write, expected, nursery: trio.Nursery
 ) -> None:
-    class Lagging(OneNode):
-        async def barrier(self, *, timeout: float) -> None:
-            await self.config.set("shop", {"hosts": {"a.b.com": 1}})
+    rivals = []
 
-    config = Lagging(nursery).config
-    await config.set("shop.hosts.a.b.com", 2)
+    class Overtaken(OneNode):
+        keyring = Keyring((b"a" * 32,), "shop")
 
-    assert config.get("shop.hosts") == {"a.b.com": 2}
+        async def submit(self, *arguments, **options):
+            if rivals:
+                await self.config.set("shop.hosts", rivals.pop())
+            return await super().submit(*arguments, **options)
+
+    config = Overtaken(nursery).config
+    await config.set("shop.hosts", before)
+    rivals.append(before | {"a.b.com": 1})
+    await write(config, "shop.hosts.a.b.com")
+
+    assert config.get("shop.hosts") == before | expected
+    with pytest.raises(microos.ConflictError, match="is at version 3"):
+        await config.delete("shop.hosts.a.b.com", if_version=1)
 
 
 class Retry(msgspec.Struct, forbid_unknown_fields=True):
