@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import Context
 
 import pytest
@@ -148,3 +149,104 @@ def test_a_user_block_ends_after_a_break_from_an_async_generator():
         assert acts_for_itself()
 
     Context().run(asyncio.run, request())
+
+
+as_user = BLOCKS["user"][0]
+
+
+@contextmanager
+def wrapped(name):
+    with ExitStack() as stack:
+        stack.enter_context(as_user(name))
+        yield
+
+
+@contextmanager
+def delegating(name):
+    yield from rows(as_user)
+
+
+@pytest.mark.parametrize("block", [as_user, wrapped, delegating])
+def test_a_suspended_generator_does_not_lend_its_identity(block):
+    def users():
+        with block("ann"):
+            yield user()
+            yield user()
+
+    def request():
+        with as_user("bob"):
+            assert list(users()) == ["ann", "ann"]
+            for _ in users():
+                for read in (user, acts_for_itself):
+                    with pytest.raises(RuntimeError, match=r"users\(\) has yielded"):
+                        read()
+                break
+            assert user() == "bob"
+
+    Context().run(request)
+
+
+@pytest.fixture
+def logged_in():
+    with as_user("ann"):
+        yield
+
+
+async def test_a_fixture_and_a_context_manager_pass_their_identity_on(logged_in):
+    @asynccontextmanager
+    async def as_bob():
+        with as_user("bob"):
+            yield
+
+    assert user() == "ann"
+    async with as_bob():
+        assert user() == "bob"
+    with wrapped("eve"):
+        assert user() == "eve"
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_a_break_from_an_async_generator_gives_each_side_its_own_identity(depth, is_relayed):
+    seen = []
+
+    async def look(after):
+        await after.wait()
+        seen.append((user(), acts_for_itself()))
+
+    async def request():
+        cleaning, closed = asyncio.Event(), asyncio.Event()
+
+        async def stream():
+            try:
+                with ExitStack() as blocks:
+                    for name in ["eve", "ann"][-depth:]:
+                        blocks.enter_context(as_user(name))
+                    try:
+                        yield asyncio.create_task(look(closed))
+                    finally:
+                        cleaning.set()
+                        await asyncio.sleep(0)
+                        seen.append(user())
+            finally:
+                closed.set()
+
+        async def relay():
+            async for item in stream():
+                yield item
+
+        with as_user("bob"):
+            async for task in relay() if is_relayed else stream():  # noqa: B007
+                with pytest.raises(RuntimeError, match="has yielded"):
+                    user()
+                break
+            assert user() == "bob"
+            await cleaning.wait()
+            assert user() == "bob"
+            await task
+            assert user() == "bob"
+        assert acts_for_itself()
+
+    Context().run(asyncio.run, request())
+
+    assert seen == ["ann", (None, False)]
