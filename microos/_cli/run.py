@@ -51,6 +51,7 @@ from microos._hosting.servers.stop_requests import (
 from microos._node.internals import features_of, wait_running
 from microos.errors import MicroosError, SettingsError
 from microos.log._output import log_node_event, uninstall
+from microos.log._reconfiguration import application_may_configure
 from microos.settings import Settings
 
 if TYPE_CHECKING:
@@ -296,7 +297,8 @@ class ServiceProcess:
         stop_requests = (self.requests or StopRequests()) if link is None else link.requests
         stop_requests.callbacks.append(partial(_exit_soon_if_aborted, stop_requests))
 
-        services, settings = self._import_services()
+        with application_may_configure():
+            services, settings = self._import_services()
         middleware = [import_target(target, "a function", callable) for target in self.middleware]
         front_end = self.front_end or choose_front_end(services, middleware)
         if self.stayed_since is not None:

@@ -5,10 +5,12 @@ root logger's handlers and raises its level. An application that migrates its da
 would never log another line. `logging` has no hook for this, so we wrap the three functions.
 
 If the root logger has a `LastingHandler`, the process's logging is ours, and all of it is repaired.
-Otherwise it is the application's, and only microos's own loggers stay enabled.
+Otherwise it is the application's, and only microos's own loggers stay enabled. It may also become
+the application's while `microos run` imports that, but not by running a migration.
 """
 
 import logging
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -27,6 +29,8 @@ class LastingHandler(logging.Handler):
     def __init__(self, *, prints: bool) -> None:
         super().__init__()
         self.prints = prints
+        self.is_replaceable = False
+        """Whether the application may configure something else in its place."""
 
     def emit(self, record: logging.LogRecord) -> None:
         pass
@@ -36,6 +40,20 @@ def remove_console_handlers() -> None:
     for handler in list(logging.root.handlers):
         if type(handler) is logging.StreamHandler:
             logging.root.removeHandler(handler)
+
+
+@contextmanager
+def application_may_configure() -> Iterator[None]:
+    """Within the block, only repair what Alembic does to the present outputs."""
+    guard_configuration()
+    handlers = [each for each in logging.root.handlers if isinstance(each, LastingHandler)]
+    for handler in handlers:
+        handler.is_replaceable = True
+    try:
+        yield
+    finally:
+        for handler in handlers:
+            handler.is_replaceable = False
 
 
 @cache
@@ -63,6 +81,10 @@ def _repairing() -> Iterator[None]:
     root = logging.root
     level = root.level
     lasting = [each for each in root.handlers if isinstance(each, LastingHandler)]
+    # Alembic's `env.py` calls `fileConfig` just as an application would, so only the stack tells.
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    if not any(name.startswith("alembic.") for name in modules):
+        lasting = [each for each in lasting if not each.is_replaceable]
     enabled = [each for each in _loggers(only_ours=not lasting) if not each.disabled]
     try:
         yield

@@ -163,3 +163,30 @@ def test_microos_run_keeps_its_logs_after_a_migration_in_a_hook(run_with_alembic
     )
 
     assert [printed.count("shop: parent-info"), printed.count("parent-error")] == [1, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.proc
+@pytest.mark.parametrize(
+    ("on_import", "line"),
+    [
+        ("migrate()", "shop: parent-info"),
+        ("logging.basicConfig(force=True, level=20, format='own %(message)s')", "own parent-info"),
+    ],
+)
+def test_only_the_application_replaces_the_logs_of_microos_run(on_import, line, run_with_alembic):
+    code = f"""
+    {on_import}
+
+    @shop.lifespan
+    async def start():
+        logger.info("parent-info")
+        signal.raise_signal(signal.SIGTERM)
+        yield
+    """
+
+    printed = run_with_alembic(
+        code, str(Path(sys.executable).with_name("microos")), "run", "shop:shop"
+    )
+
+    assert [printed.count(line), printed.count("parent-info")] == [1, 1]
