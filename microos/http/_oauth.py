@@ -475,7 +475,9 @@ def _credentials(request: OAuthRequest, form: Mapping[str, str]) -> tuple[str, s
     except ValueError as error:
         raise _oauth_error(
             "invalid_client",
-            "the Authorization header isn't Base64 of UTF-8; send the secret in the form instead",
+            "the Authorization header isn't Base64 of UTF-8, perhaps because the client encodes "
+            "accents as Latin-1, as `requests` does; pass the secret to it as UTF-8 bytes, or send "
+            "it in the form",
         ) from error
     name = unquote(name)  # A name has no space or percent sign, so it has only one reading.
     if "client_secret" in form or form.get("client_id", name) != name:

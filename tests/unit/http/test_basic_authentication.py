@@ -36,7 +36,7 @@ def test_a_secret_is_accepted_whether_or_not_it_is_form_encoded():
         denial = client.post(
             "/oauth/token", data={"grant_type": "client_credentials"}, headers=latin
         )
-        assert "UTF-8" in denial.json()["error_description"]
+        assert "Latin-1" in denial.json()["error_description"]
 
         # A form has only one reading.
         form = {"grant_type": "client_credentials", "client_id": "web@shop"}
