@@ -29,22 +29,26 @@ def events_for(caller: AdminCaller) -> Events:
     return reading_as(caller.node.events, value_type(caller))
 
 
-async def declared_masks(caller: AdminCaller) -> SecretMasks:
-    """Return what hides the secrets that running services declare from this caller."""
+def declared_masks(caller: AdminCaller) -> SecretMasks:
+    """Return what hides the secrets that the application's types declare from this caller."""
     from microos._node.declared_secrets import SecretMasks  # The CLI starts without importing trio.
 
     if caller.is_application:
         return SecretMasks()
-    return await features_of(caller.node).declared_secrets.collect()
+    return features_of(caller.node).declared_secrets.masks()
 
 
 async def protect_secrets(
-    caller: AdminCaller, value: Any, read_as: Callable[[Any], Awaitable[Any]]
+    caller: AdminCaller,
+    value: Any,
+    read_as: Callable[[Any], Awaitable[Any]],
+    mask: Callable[[Any], Any],
 ) -> None:
     """Reject a value that an operator has copied from the screen, with masks for its secrets.
 
     Args:
         read_as: Returns the stored value that would be replaced, given the type to read it with.
+        mask: Applies the declared masks to that value.
     """
     from microos._base.values import EncodedValue
     from microos._base.values.secrets import MASK, Masked, contains_mask
@@ -53,7 +57,8 @@ async def protect_secrets(
         return
     if not contains_mask(value.value if isinstance(value, EncodedValue) else value):
         return
-    if repr(await read_as(Masked)) != repr(await read_as(Any)):  # Unlike `!=`, this suits NaN.
+    shown = mask(await read_as(Masked))
+    if repr(shown) != repr(await read_as(Any)):  # Unlike `!=`, this suits NaN.
         raise RejectedError(
             f"the value was not stored, because {MASK} would replace a secret; write the secret "
             "out, or change the value from the application"

@@ -17,6 +17,7 @@ Each part receives its dependencies as arguments and subscribes to their change 
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 
 import msgspec
 import trio
@@ -25,6 +26,7 @@ from microos._base import limits
 from microos._base.security.authorizer import Authorizer
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import NodeId
+from microos._base.values import Codec
 from microos._kernel.calls.access_control import AccessControl
 from microos._kernel.calls.broadcast import Broadcaster
 from microos._kernel.consensus.ask_member.failover import AnyMember
@@ -99,6 +101,10 @@ class Kernel:
         """The keyring that encrypts stored values, or None if this node has no secret."""
         self.access = self._create_authorizer()
         self.access_control = AccessControl(self.access)
+        self.declare_type: Callable[[str, str, Codec[Any]], None] = lambda *_: None
+        """Features call this with the kind, the name and the codec of whatever the application
+        opens, so that operators don't see the secrets of its type. Threads: any.
+        """
 
         # The network.
         self.transport = NodeTransport(local, self.tasks, self.telemetry)

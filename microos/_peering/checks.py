@@ -59,6 +59,7 @@ def check_peering(settings: Settings, peering: Peering, *, allow_http: bool) -> 
             raise ValueError(f"expected a URL without a query, got {redact_url(url)!r}")
         if not (target.is_tls or allow_http or is_loopback_host(target.host)):
             raise ValueError(
-                f"{url} would send the credential and all data unencrypted; use https, or pass "
+                f"{redact_url(url)} would send the credential and all data unencrypted; use "
+                "https, or pass "
                 "--allow-http if the network is private"
             )

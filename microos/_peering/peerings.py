@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from microos._base import limits
+from microos._base.addresses.urls import redact_url
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._kernel.calls.incoming import IncomingCall
@@ -139,7 +140,9 @@ class Peerings:
             with clock.timeout_at(deadline - timeout / 4) as scope:
                 await self._try(msgspec.structs.replace(peering, urls=(url,)))
             if scope.cancelled_caught:
-                raise UnavailableError(f"{url} didn't respond in time; check it, and try again")
+                raise UnavailableError(
+                    f"{redact_url(url)} didn't respond in time; check it, and try again"
+                )
         command = AddPeering(peering, self._auth.log.audit_context())
         await self._kernel.log.execute(PeeringStateMachine, command, timeout=deadline - clock.now())
 

@@ -158,6 +158,7 @@ class ConfigValue[T](Handle):
         self._path = path
         self._of = of
         self._codec: Codec[T] = storage_codec_of(of, f"config {path!r}")
+        self._kernel.declare_type("config", path, self._codec)
         self._namespaces = namespaces
         self._namespace = namespaces[-1]
         """The namespace that takes the writes."""
@@ -395,10 +396,6 @@ class DeclaredValues:
         if BUILT_IN not in namespaces:
             self._declared.append(value)
         return value
-
-    def shapes(self) -> list[tuple[str, Shape]]:
-        """Return the path of each handle, with the shape of its type."""
-        return [(each._path, each._codec.shape) for each in tuple(self._declared)]
 
     def invalid_paths(self) -> tuple[str, ...]:
         """Return the paths whose current value this process has read and rejected."""

@@ -189,7 +189,9 @@ class Databases(Handle):
             ValueError: If `name` is invalid.
         """
         require_str("database", database)
-        return Table(name, type, partial(self._call, database), self._events)
+        table: Table[Any] = Table(name, type, partial(self._call, database), self._events)
+        self._kernel.declare_type("table", f"{database}/{name}".lower(), table._codec)
+        return table
 
     @in_caller
     async def _call[T](

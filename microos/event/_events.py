@@ -97,7 +97,9 @@ class Events(Handle):
             ValueError: If `topic` is not a valid name or pattern.
         """
         check_patterns([topic])
-        return Topic(topic, type, self._parts.writer, self._reads, self._delays)
+        handle: Topic[Any] = Topic(topic, type, self._parts.writer, self._reads, self._delays)
+        self._kernel.declare_type("topic", topic, handle._codec)
+        return handle
 
     # Failing events and dead letters.
 

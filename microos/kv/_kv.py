@@ -216,7 +216,9 @@ class Kv(Handle):
             )
 
         options = BucketOptions(name, type, ttl=ttl, consistency=consistency, timeout=self._timeout)
-        return self._buckets.open(options, durable=durable, evict=evict, near_cache=near_cache)
+        bucket = self._buckets.open(options, durable=durable, evict=evict, near_cache=near_cache)
+        self._kernel.declare_type("bucket", name, bucket._codec)
+        return bucket
 
     @any_thread
     def existing_bucket(self, name: str, type: Any = Any) -> Bucket[Any]:

@@ -1,15 +1,14 @@
 """Escapes what microos itself logs, for handlers that print text as it is, such as Python's own.
 
 Our messages and tracebacks quote keys, task IDs and the errors of other nodes. A record without
-special characters stays as it is, so that error trackers still get its template, and an
-application's formatter still formats its exception.
+special characters stays as it is, so that error trackers still get its template.
 """
 
 import logging
 
 from microos._base.telemetry.log_record import escape_for_terminal
 from microos._base.telemetry.tracebacks import is_plain_text
-from microos.log._formats import NODE_LOGGER, TRACEBACK, message_of, tracebacks_of
+from microos.log._formats import NODE_LOGGER, TRACEBACK, message_of
 
 LOGGERS = [
     NODE_LOGGER,
@@ -28,8 +27,29 @@ def _escape(record: logging.LogRecord) -> bool:
     if not message.text.isprintable():
         record.msg, record.args = message, ()  # It is escaped when it is converted to a string.
     error = record.exc_info[1] if record.exc_info else None
-    if error is not None and not record.exc_text and not is_plain_text(error):
-        traceback = tracebacks_of(record)[0]
+    if record.exc_info and error is not None and not record.exc_text and not is_plain_text(error):
+        formatter = _exception_formatter(logging.getLogger(record.name))
+        try:
+            traceback = formatter.formatException(record.exc_info)
+        except Exception:  # A filter mustn't raise. The handler reports this in the usual way.
+            return True
         setattr(record, TRACEBACK, traceback)
         record.exc_text = escape_for_terminal(traceback)
     return True
+
+
+def _exception_formatter(logger: logging.Logger | None) -> logging.Formatter:
+    """Return the formatter that decides how a logger's exceptions look.
+
+    Every formatter prints the `exc_text` that we set, in place of its own. An application may
+    override `formatException` to redact something, so the text has to come from there.
+    """
+    while logger is not None:
+        for handler in logger.handlers:
+            formatter = handler.formatter
+            method = getattr(formatter, "formatException", None)
+            is_default = getattr(method, "__func__", None) is logging.Formatter.formatException
+            if formatter is not None and method is not None and not is_default:
+                return formatter
+        logger = logger.parent if logger.propagate else None
+    return logging.Formatter()

@@ -605,7 +605,7 @@ def _validate_seed_list(seeds: tuple[str, ...]) -> Iterator[str]:
         if count > 1:
             yield f"seeds: duplicate address {seed!r} (listed {count} times)"
     if len(seeds) > _SEEDS_MAX:
-        yield f"seeds: expected at most {_SEEDS_MAX} addresses, got {len(seeds)}"
+        yield f"seeds: expected at most {_SEEDS_MAX} addresses, but found {len(seeds)}"
 
 
 def _validate_bootstrap(settings: Settings) -> Iterator[str]:

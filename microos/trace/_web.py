@@ -97,12 +97,9 @@ def hide_from_server(
 
 
 def _path_digest(path: str, key: bytes) -> str:
-    """Return what tells a caller's retry from its request for another hidden ID.
-
-    Without a key, anyone could try all short tokens against the digest, so we keep only one byte.
-    """
+    """Return what tells a caller's retry from its request for another hidden ID."""
     data = path.encode(errors="backslashreplace")
-    return blake2s(data, key=key, digest_size=6 if key else 1).hexdigest()
+    return blake2s(data, key=key, digest_size=6).hexdigest()
 
 
 class TracedRequest(msgspec.Struct, eq=False):

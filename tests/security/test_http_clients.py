@@ -50,7 +50,7 @@ def test_a_tcp_client_without_an_address_is_not_a_local_proxy() -> None:
 
 
 def test_a_proxy_must_be_an_address_or_a_network() -> None:
-    with pytest.raises(SettingsError, match=r"http\.trusted_proxies: .* got 'nginx'"):
+    with pytest.raises(SettingsError, match=r"http\.trusted_proxies: .* got \(not shown\)"):
         Settings.load(environment={"MICROOS_HTTP__TRUSTED_PROXIES": "10.0.1.0/24, nginx"})
 
 

@@ -90,7 +90,22 @@ def test_a_traceback_does_not_quote_a_secret(attempt: Callable[[], object]) -> N
     assert SECRET not in "".join(traceback.format_exception(caught.value))
 
 
+@pytest.mark.parametrize("password", ["qx7", "904711", "9047.11", "qx.io:7"])
+def test_a_short_or_numeric_password_is_not_quoted(
+    password: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("RAFT__VOTERS", "PRESET", "CLIENT"):
+        with pytest.raises(microos.SettingsError) as caught:
+            microos.Settings.load(environment={f"MICROOS_{name}": password})
+        assert password not in str(caught.value)
+    with pytest.raises(SystemExit):
+        run.parser().parse_args(["shop:app", "--workers", password])
+    assert run_command(["event", "search", "--limit", password]) == 2
+
+    assert password not in "".join(capsys.readouterr())
+
+
 def test_a_failed_request_is_logged_without_its_token(caplog: pytest.LogCaptureFixture) -> None:
     public_response(microos.UnavailableError("down"), "GET", f"/reset/{SECRET}")
 
-    assert caplog.messages == ["GET '/reset/*' failed with status 503"]
+    assert caplog.messages == ["GET '/*/*' failed with status 503"]

@@ -179,6 +179,25 @@ def test_an_ordinary_record_keeps_its_template_and_its_exception() -> None:
     assert (record.msg, record.args, record.exc_text) == ("%s is lost", ("é",), None)
 
 
+@pytest.mark.parametrize("error", failures())
+def test_the_applications_formatter_redacts_our_exceptions(
+    error: Exception, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Redacting(logging.Formatter):
+        def formatException(self, ei):
+            return super().formatException(ei).replace("forged", "redacted")
+
+    make_observer(None)
+    repeats.reset()
+    monkeypatch.setattr(caplog.handler, "formatter", Redacting())
+
+    logging.getLogger("microos.celery").error("a task is lost", exc_info=error)
+
+    assert "redacted" in caplog.text
+    assert "forged" not in caplog.text
+    assert_is_text(caplog.text.rstrip("\n"))
+
+
 def test_a_structured_message_is_text_without_setup(caplog: pytest.LogCaptureFixture) -> None:
     microos.log.get("shop").error("no order %s", HOSTILE)
     assert_is_text(caplog.records[0].getMessage())

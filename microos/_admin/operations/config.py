@@ -165,7 +165,7 @@ async def get(
         )
     else:
         item = node.config.read(path, namespace=namespace, secrets=secrets)
-    value = item.value if sealed else (await declared_masks(caller)).config(path, item.value)
+    value = item.value if sealed else declared_masks(caller).config(path, item.value)
     return project(ConfigState, item, path=path, value=value)
 
 
@@ -199,7 +199,7 @@ async def watch(
     remaining = count or inf
     async with node.config.watch(path, namespace=namespace, secrets="masked") as items:
         async for item in items:
-            masks = await declared_masks(caller)
+            masks = declared_masks(caller)
             yield project(ConfigState, item, path=path, value=masks.config(path, item.value))
             remaining -= 1
             if not remaining:
@@ -497,7 +497,7 @@ async def diff(
                 "`microos config history` lists the available versions"
             )
 
-    masks = await declared_masks(caller)
+    masks = declared_masks(caller)
     differences = unified_diff(
         _json_lines(masks.config(path, values[first])),
         _json_lines(masks.config(path, values[second])),
@@ -585,5 +585,5 @@ async def sources(
     found = node.config.sources(path, namespace=namespace)
     if not path:
         return list(found)
-    masks = await declared_masks(caller)
+    masks = declared_masks(caller)
     return [msgspec.structs.replace(each, value=masks.config(path, each.value)) for each in found]

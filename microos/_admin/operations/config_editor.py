@@ -92,7 +92,7 @@ async def read_document(
     if name not in node.config.paths(namespace=namespace):
         reject_namespace_prefix(path)
         return None
-    masks = await declared_masks(caller)
+    masks = declared_masks(caller)
     edits = features_of(node).config_edits
     effective = masks.config(name, edits.effective(name, namespace))
     versions = node.config.history(name, namespace=namespace)

@@ -15,7 +15,7 @@ from microos._admin.cluster_view import (
     Period,
     rates_of,
 )
-from microos._admin.masking import protect_secrets, value_type
+from microos._admin.masking import declared_masks, protect_secrets, value_type
 from microos._admin.output import if_empty, json_text, table, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl, Version, parse_label
 from microos._admin.registry import GROUPS, AdminCaller, http_operation, operation
@@ -123,7 +123,15 @@ async def read(
         microos db read shop orders o-1
     """
     handle = node.db.table(table, value_type(caller), database=database)
-    return await handle.read(id, timeout=timeout)
+    record = await handle.read(id, timeout=timeout)
+    return None if record is None else _masked(record, database, table, caller)
+
+
+def _masked(
+    record: microos.db.Record[Any], database: str, table: str, caller: AdminCaller
+) -> "microos.db.Record[Any]":
+    value = declared_masks(caller).table(database, table, record.value)
+    return msgspec.structs.replace(record, value=value)
 
 
 @operation(
@@ -169,7 +177,7 @@ async def search(
             order_by=order_by, reverse=reverse, limit=size, after=after, timeout=timeout, **where
         )
         for record in page:
-            yield record
+            yield _masked(record, database, table, caller)
         remaining -= len(page)
         after = page.next
         if not after:  # That was the last page.
@@ -226,6 +234,7 @@ async def put(
         caller,
         value,
         lambda hint: node.db.table(table, hint, database=database).read(id, timeout=timeout),
+        lambda record: record and _masked(record, database, table, caller),
     )
     handle = node.db.table(table, database=database)
     version = await handle.put(id, value, if_version=if_version, ttl=ttl, timeout=timeout)
@@ -357,7 +366,7 @@ async def read_page(
     """Return up to 50 records from a table, ordered by ID."""
     handle = node.db.table(table, value_type(caller), database=database)
     page = await handle.search(limit=PAGE_SIZE, after=after, timeout=timeout)
-    return RecordPage(list(page), page.next)
+    return RecordPage([_masked(each, database, table, caller) for each in page], page.next)
 
 
 def _open_table(node: Node, database: str, table: str, type: Any = Any) -> Table[Any]:

@@ -161,10 +161,10 @@ async def subscribe(
         microos subscribe order.placed
         microos subscribe 'order.*' 'payment.**' --json
     """
-    masks = await declared_masks(caller)
     async with node.subscribe(*patterns, type=value_type(caller), group=group) as messages:
         async for message in messages:
-            yield MessageReceived(message.topic, masks.event(message.topic, message.value))
+            value = declared_masks(caller).event(message.topic, message.value)
+            yield MessageReceived(message.topic, value)
 
 
 @operation("event.publish", scope="microos:event:write", show="{id}")
@@ -241,13 +241,12 @@ async def tail(
         microos event tail 'order.*'
         microos event tail --since 10m --json
     """
-    masks = await declared_masks(caller)
     handle = node.events.topic(topic, value_type(caller))
     async with handle.subscribe(since=since, after=after) as events:
         await caller.confirm_start()
         async for event in events:
             if key in ("", event.key):
-                yield _make_encodable(_masked(event, masks), caller)
+                yield _make_encodable(_masked(event, declared_masks(caller)), caller)
 
 
 @operation(
@@ -297,7 +296,7 @@ async def search(
         limit=limit,
         reverse=reverse,
     )
-    masks = await declared_masks(caller)
+    masks = declared_masks(caller)
     for event in events:
         yield _make_encodable(_masked(event, masks), caller)
 
@@ -383,7 +382,7 @@ async def failing(
     Example:
         microos event failing mailer
     """
-    masks = await declared_masks(caller)
+    masks = declared_masks(caller)
     return [_listed(each, masks) for each in await events_for(caller).failing(group, limit=limit)]
 
 
@@ -407,7 +406,7 @@ async def dead_letters(
     Example:
         microos event dead-letters mailer
     """
-    masks = await declared_masks(caller)
+    masks = declared_masks(caller)
     return [
         _listed(each, masks) for each in await events_for(caller).dead_letters(group, limit=limit)
     ]

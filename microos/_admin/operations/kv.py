@@ -6,13 +6,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 
 from microos._admin.cluster_view import CallRates, ClusterView, Period, rates_of
-from microos._admin.masking import protect_secrets, value_type
+from microos._admin.masking import declared_masks, protect_secrets, value_type
 from microos._admin.output import StderrNotice, json_text, value_only
 from microos._admin.parameters import PAGE_SIZE, CliSyntax, Json, Ttl
 from microos._admin.registry import GROUPS, AdminCaller, Arguments, http_operation, operation
 from microos._base import limits
 from microos._base.security.scopes import ADMIN
 from microos._node.internals import features_of
+from microos.errors import RejectedError
 
 if TYPE_CHECKING:
     from microos._node.node import Node
@@ -55,10 +56,11 @@ class KeyIncremented(Struct):
     value: int
 
 
-def _state(bucket: str, key: str, item: Item[Any] | None) -> KeyState:
+def _state(bucket: str, key: str, item: Item[Any] | None, caller: AdminCaller) -> KeyState:
     if item is None:
         return KeyState(bucket, key)
-    return KeyState(bucket, key, item.value, str(item.version), item.expires)
+    value = declared_masks(caller).bucket(bucket, item.value)
+    return KeyState(bucket, key, value, str(item.version), item.expires)
 
 
 def _check_condition(arguments: Arguments) -> None:
@@ -107,7 +109,7 @@ async def scan(
         microos kv scan sessions ann: --json
     """
     async for key, value in node.kv.existing_bucket(bucket, value_type(caller)).scan(prefix):
-        yield KeyValue(key, value)
+        yield KeyValue(key, declared_masks(caller).bucket(bucket, value))
 
 
 @operation(
@@ -147,7 +149,7 @@ async def get(
     """
     handle = node.kv.existing_bucket(bucket, value_type(caller))
     item = await handle.read(key, consistency="one" if one else "quorum", timeout=timeout)
-    return _state(bucket, key, item)
+    return _state(bucket, key, item, caller)
 
 
 @operation("kv.watch", scope="microos:kv:read", show=value_only)
@@ -161,7 +163,7 @@ async def watch(
     latest one is always printed.
     """
     async for item in node.kv.existing_bucket(bucket, value_type(caller)).watch(key):
-        yield _state(bucket, key, item)
+        yield _state(bucket, key, item, caller)
 
 
 @operation(
@@ -211,7 +213,10 @@ async def put(
         expected_version = None  # Write unconditionally.
 
     await protect_secrets(
-        caller, value, lambda hint: node.kv.existing_bucket(bucket, hint).get(key, timeout=timeout)
+        caller,
+        value,
+        lambda hint: node.kv.existing_bucket(bucket, hint).get(key, timeout=timeout),
+        lambda stored: declared_masks(caller).bucket(bucket, stored),
     )
     version = await node.kv.existing_bucket(bucket).put(
         key,
@@ -239,6 +244,7 @@ async def increment(
     *,
     ttl: Ttl | None = None,
     timeout: float,
+    caller: AdminCaller,
 ) -> KeyIncremented:
     """Atomically increment a counter and print its new value.
 
@@ -250,6 +256,15 @@ async def increment(
     Example:
         microos kv incr visits home
     """
+    from microos._base.values.secrets import MASK  # Keeps the command line fast.
+
+    if not caller.is_application:
+        stored = await node.kv.existing_bucket(bucket, value_type(caller)).get(key, timeout=timeout)
+        if declared_masks(caller).bucket(bucket, stored) == MASK:
+            raise RejectedError(
+                f"key {key!r} was not incremented, because the total would show a secret; change "
+                "it from the application"
+            )
     handle = node.kv.existing_bucket(bucket, int)
     return KeyIncremented(bucket, key, await handle.incr(key, amount, ttl=ttl, timeout=timeout))
 

@@ -26,11 +26,12 @@ _USERINFO = (
     r'(?:[^\s/"\\]+'
     r'|[^\s/"\\:[]{0,256}:(?!\d+/)[^\s"\\]{1,256})@'  # A password with an unescaped slash.
 )
+_PATH = r"""(/[^\s?#"'\\]*)"""
+_BEFORE_URL_PATH = r"""(?i:https?|wss?)://[^\s/"'\\]*|with url: """  # The latter is urllib3's.
 _URL_OR_REQUEST = (
-    r"(https?://[^\s/\"'\\]*"
+    rf"({_BEFORE_URL_PATH}"
     r"|(?:GET|HEAD|POST|PUT|PATCH|DELETE|OPTIONS|WebSocket) "  # Access logs.
-    r"|(?:with url|Not Found|Forbidden|Bad Request|Server Error): )"  # urllib3 and Django.
-    r"""(/[^\s?#"'\\]*)"""
+    rf"|(?:Not Found|Forbidden|Bad Request|Server Error): ){_PATH}"  # Django.
 )
 _TOKEN = r"/(?=[^/]*[A-Z\d])[\w.~:=%+-]{16,}"
 _SECRET_PARAMETER = (
@@ -58,12 +59,26 @@ def _without_tokens(text: str) -> str:
     return re.sub(_URL_OR_REQUEST, redact, text)
 
 
+def redact_strictly(text: str) -> str:
+    """Like `redact_urls`, but keep no part of a URL's path that could be a token, however short.
+
+    This is for our own messages, and for the errors that we record. What an application logs is its
+    own text, which `redact_urls` changes as little as it can.
+    """
+
+    def redact(match: re.Match[str]) -> str:
+        path = match[2].rstrip(".,:;)>")  # The sentence goes on.
+        return match[1] + redact_path(path) + match[2][len(path) :]
+
+    text = redact_urls(text)
+    return re.sub(f"({_BEFORE_URL_PATH}){_PATH}", redact, text) if "/" in text else text
+
+
 def redact_path(path: str, route: str | None = None) -> str:
     """Return the path of a request, with only the segments that can't be a token.
 
     A reset link or a webhook has its secret in the path, and even a short one, so we keep only the
-    fixed parts of the route, and numbers below 1000. Without a route, we take the first word for
-    its fixed part, along with a prefix such as `/api/v1`.
+    fixed parts of the route. Without a route, we keep only a prefix such as `/api/v1`.
 
     Args:
         route: The template that matched the path, such as `/orders/{id}`.
@@ -72,13 +87,12 @@ def redact_path(path: str, route: str | None = None) -> str:
     if route is not None:
         fixed = route.replace("^", "").replace("$", "").split("/")  # Django's may be a regex.
     else:
-        start = re.match(r"(?:/(?:api|v\d{1,3})(?=/))*/[a-z][a-z_.-]{0,15}(?![^/;])", path)
+        start = re.match(r"(?:/(?:api|v\d{1,2})(?![^/]))+", path)
         fixed = start[0].split("/") if start else []
     shown = []
     for segment in segments:
         name = segment.partition(";")[0]  # A session ID may follow.
-        is_safe = not name or name in fixed or (len(name) <= 3 and name.isdecimal())
-        shown.append(name if is_safe else HIDDEN_SEGMENT)
+        shown.append(name if not name or name in fixed else HIDDEN_SEGMENT)
     return "/".join(shown)
 
 
@@ -90,7 +104,7 @@ def redact_request_url(url: str, route: str | None = None) -> str:
 
 
 def redact_url(url: str) -> str:
-    """Redact the userinfo, the tokens and the entire query of one URL, which may be malformed."""
+    """Redact the userinfo, the path and the entire query of one URL, which may be malformed."""
     head, at, tail = url.rpartition("@")
     if at:
         match = re.match(r"[\w+.-]+://", head)
@@ -100,7 +114,9 @@ def redact_url(url: str) -> str:
         # latter case, what follows it is secret too.
         if "?" not in head:
             url += f"@{tail}"
-    base, mark, _ = _without_tokens(url).partition("?")
+    base, mark, _ = url.partition("?")
+    if re.match(_BEFORE_URL_PATH, base):  # The path of other URLs names a database or a file.
+        base = redact_request_url(base)
     return f"{base}?{REDACTED}" if mark else base
 
 

@@ -74,7 +74,7 @@ def parse_keys(secret: str) -> tuple[bytes, ...]:
     # Neither encoding of a key has blanks, so those around one can't be part of it.
     parts = [part.strip() for part in bare_secret(secret, "the value").split(",")]
     if len(parts) > limits.KEYS_MAX:
-        raise ValueError(f"expected at most {limits.KEYS_MAX} keys, got {len(parts)}")
+        raise ValueError(f"expected at most {limits.KEYS_MAX} keys, but found {len(parts)}")
     position_of: dict[int, int] = {}
     keys = tuple(_parse_key(part, position) for position, part in enumerate(parts, 1))
     for position, key in enumerate(keys, 1):

@@ -26,7 +26,7 @@ from typing import Any, Literal
 import msgspec
 
 from microos._base import limits
-from microos._base.addresses.urls import redact_urls
+from microos._base.addresses.urls import redact_strictly, redact_urls
 from microos._base.failures.exceptions import redact_pydantic_input
 from microos._base.python.new_types import FrozenDict
 from microos.errors import MicroosError
@@ -174,7 +174,7 @@ def _to_primitive(value: Any) -> Any:
         case tuple() | list() | set() | frozenset():
             return [_to_primitive(item) for item in value]
         case _:
-            return redact_urls(str(value))
+            return redact_strictly(str(value))
 
 
 def safe_str(value: Any) -> str:
@@ -200,7 +200,7 @@ def safe_excerpt(value: Any, length: int) -> str:
 def describe_error(error: BaseException, length: int) -> str:
     """Return an exception's class name and redacted message, in at most `length` characters."""
     name = error.error_name if isinstance(error, MicroosError) else type(error).__name__
-    return f"{name}: {safe_excerpt(error, length)}"[:length]
+    return f"{name}: {redact_strictly(safe_excerpt(error, length))}"[:length]
 
 
 def is_too_large_to_show(value: Any) -> bool:

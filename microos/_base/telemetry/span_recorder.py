@@ -102,7 +102,7 @@ class SpanRecorder:
         self.service = ""
         """The node's first service, to which all spans except handler spans are attributed."""
         self.path_key = b""
-        """The key for the digests of request paths, or empty if the cluster has no secret."""
+        """The key for the digests of request paths, or empty if there is no node."""
         self.requests: SpanDurations | None = None
         """The node's histogram of incoming HTTP requests (`trace/_web.py`)."""
 

@@ -28,9 +28,9 @@ from microos._base.values.secrets import (
     Masked,
     SecretFinder,
     add_marker,
-    embeds_marker,
     inherit_marker,
     mask,
+    may_embed_secret,
     split_marker,
     without_marker,
 )
@@ -630,7 +630,7 @@ class _MaskingCodec(Codec[Any]):
         digests, data = split_marker(stored)
         value = self.decode(data, format)
         try:
-            return MASK if embeds_marker(value) else mask(value, digests)
+            return MASK if may_embed_secret(value) else mask(value, digests)
         except RecursionError:
             return MASK
 

@@ -13,6 +13,7 @@ This keeps secrets off screens. It doesn't protect them from anyone who can read
 Threads: any.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -51,6 +52,7 @@ NO_SECRETS: Final[frozenset[int]] = frozenset()
 _KEY = PREFIX + "secrets"
 _MARKER_START = encode(tag("secrets", msgspec.Raw(b"")))
 _JSON_MARKER_START = f'{{"{_KEY}":'.encode()
+_PICKLE_START = rb"\x80[\x02-\x05]"
 MARKER_STARTS = (_MARKER_START, _JSON_MARKER_START)
 
 _decode_marker = msgspec.msgpack.Decoder(tuple[SecretDigests, msgspec.Raw]).decode
@@ -144,9 +146,16 @@ def has_marker(stored: bytes) -> bool:
     return stored.startswith(MARKER_STARTS)
 
 
-def embeds_marker(value: Any) -> bool:
-    """Return whether a value is bytes that wrap a marked value, as a cached result is."""
-    return type(value) is bytes and _MARKER_START in value
+def may_embed_secret(value: Any) -> bool:
+    """Return whether a value is bytes that wrap a marked value or a pickle, as a cache's do.
+
+    A pickle has the text of each secret, and we can't look for them without running its code.
+    """
+    if type(value) is not bytes:
+        return False
+    return _MARKER_START in value or (
+        value.endswith(b".") and bool(re.search(_PICKLE_START, value))
+    )
 
 
 def split_marker(stored: bytes) -> tuple[SecretDigests, bytes]:

@@ -36,8 +36,14 @@ class NodeTelemetry:
             rate=trace.rate,
             ttl=trace.ttl,
         )
-        if local.keyring is not None:
-            self.recorder.path_key = local.keyring.path_key()
+        # With a key that others know, they could try all short tokens against a digest. So without
+        # a cluster secret, only the requests that reach this node can be compared.
+        keyring = local.keyring
+        self.recorder.path_key = (
+            runtime.random("path key").getrandbits(256).to_bytes(32)
+            if keyring is None
+            else keyring.path_key()
+        )
         self.recorder.requests = SpanDurations(
             self.metrics,
             "microos_http_duration_seconds",

@@ -451,7 +451,10 @@ class MessageBus:
         check_patterns(patterns)
         require_str("group", group)
         subscription = Subscription(f"{READER_PREFIX}{next(self._numbers)}", patterns, group)
-        return MessageReader(self, subscription, type)
+        reader: MessageReader[Any] = MessageReader(self, subscription, type)
+        for pattern in patterns:
+            self._kernel.declare_type("topic", pattern, reader._codec)
+        return reader
 
     def begin(self, reader: _MessageInbox) -> None:
         """Start delivering messages to an inbox.

@@ -241,6 +241,9 @@ class Site:
 
         return await self.retry(attempt)
 
+    async def show_key(self, bucket: str, key: str) -> str:
+        return str(await self.command("kv.get", bucket=bucket, key=key))
+
     def machine_of(self, node: microos.Node) -> Machine:
         return next(each for each in self.machines if each.node is node)
 

@@ -47,6 +47,9 @@ class Site(Protocol):
     def new_process(self, *services: microos.Service) -> AbstractAsyncContextManager[microos.Node]:
         """Open a client that may do everything, and wait until it is ready."""
 
+    async def show_key(self, bucket: str, key: str) -> str:
+        """Return what `microos kv get` shows to an operator."""
+
     def journal(self) -> Sequence[Entry]:
         """Return the outcomes of the shop's writes."""
 
@@ -283,7 +286,7 @@ def _check_responses(site: Site) -> Iterator[Problem]:
 
 async def _try_every_feature(site: Site) -> list[Problem]:
     """Use each feature once, from a script and from a service that the cluster has never seen."""
-    newcomer = _Newcomer(site.books)
+    newcomer = _Newcomer(site)
     problems = []
 
     async def try_out(uses: Sequence[_Use], *services: microos.Service) -> None:
@@ -314,9 +317,10 @@ class _Newcomer:
     TIMEOUT = 30.0
     """Seconds for each feature."""
 
-    def __init__(self, books: Books) -> None:
+    def __init__(self, site: Site) -> None:
         self.service = microos.Service("newcomer")
-        self._books = books
+        self._site = site
+        self._books = site.books
         self._greeted = asyncio.Event()
 
         @self.service.on("newcomer.arrived", group="newcomer", durable=True)
@@ -348,6 +352,13 @@ class _Newcomer:
             bucket = node.kv.bucket(name, int, durable=is_durable)
             assert await bucket.incr("uses") == 1
             assert await bucket.get("uses") == 1
+
+    async def use_secrets(self, node: microos.Node) -> None:
+        # Only the shop's type says that the key is secret, so the cluster has to remember that.
+        await node.kv.bucket("gateways").put("card", {"name": "acme", "api_key": "tulip"})
+        shown = await self._site.show_key("gateways", "card")
+        assert "acme" in shown
+        assert "tulip" not in shown, "an operator sees a secret"
 
     async def use_locks(self, node: microos.Node) -> None:
         holders = 0

@@ -17,6 +17,8 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import datetime
 
+from pydantic import SecretStr
+
 import microos
 from microos import log
 from microos.db import Table
@@ -161,8 +163,15 @@ def is_deliverable(order_id: str) -> bool:
 ORDER_TOPICS = ("order.placed", "order.insured") if RELEASE > 2 else ("order.placed",)
 
 
+@dataclass
+class Gateway:
+    name: str
+    api_key: SecretStr
+
+
 @orders.lifespan
 async def table() -> AsyncIterator[Table[Order]]:
+    microos.current_node().kv.bucket("gateways", Gateway)
     db = microos.current_node().db
     await db.serve("shop", database_url())
     yield db.table("orders", Order, database="shop")

@@ -279,10 +279,13 @@ class Site:
 
         return await self.retry(script)
 
-    async def command(self, *arguments: str) -> None:
-        """Run the `microos` command, and try again until it succeeds."""
+    async def command(self, *arguments: str) -> str:
+        """Run the `microos` command until it succeeds, and return its output."""
         program = str(Path(sys.executable).with_name("microos"))
-        await self.retry(lambda: self._run(program, *arguments))
+        return await self.retry(lambda: self._run(program, *arguments))
+
+    async def show_key(self, bucket: str, key: str) -> str:
+        return await self.command("kv", "get", bucket, key)
 
     async def _run(self, *command: str) -> str:
         """Run a program in the project's folder, and return its output."""

@@ -397,13 +397,10 @@ class FakeNode:
             kernel=self._kernel,
             calls=SimpleNamespace(start_json=self._start_json),
             config_edits=self.config,
-            declared_secrets=SimpleNamespace(collect=self._collect_secrets),
+            declared_secrets=SimpleNamespace(masks=SecretMasks),
             health_reports=self.monitor,
             lease_ages=self.sync,
         )
-
-    async def _collect_secrets(self) -> SecretMasks:
-        return SecretMasks()
 
     async def leave(self) -> None:
         await trio.sleep(0.1)

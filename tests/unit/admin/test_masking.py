@@ -1,24 +1,38 @@
 """Operators see masks for the secrets in events, buckets and tables. Applications don't."""
 
 import json
+import pickle
 from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import aclosing
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Annotated, Any
 
+import msgspec
 import pytest
 import trio
-from pydantic import BaseModel, PlainSerializer, SecretBytes, SecretStr, field_serializer
+from pydantic import (
+    BaseModel,
+    PlainSerializer,
+    RootModel,
+    Secret,
+    SecretBytes,
+    SecretStr,
+    field_serializer,
+)
 from starlette.testclient import TestClient
 
 import microos
 from microos import blocking
+from microos._admin.operations.event import tail
 from microos._base.encoding.codec import encode
 from microos._base.limits import KEY_SIZE
 from microos._base.security.keyring import format_key
 from microos._base.values import Codec, codec_of
 from microos._base.values.secrets import MASK, Masked
 from microos._base.values.writer import Format
+from microos._node.declared_secrets import SUBJECTS_MAX
 from microos._node.internals import features_of
 from microos._peering.messages import EventsRequest
 from microos.event._log.commands import CopyOffset
@@ -162,6 +176,7 @@ def test_a_typed_read_on_another_node_declares_the_secrets_of_config() -> None:
         await cluster[0].config.set("db", {"login": REAL, "all": [REAL], "key": TEXT, "port": 1})
         for path, hint in (("db.login", Login), ("db.all", list[Login]), ("db.key", SecretStr)):
             cluster[1].config.value(path, hint)
+        await cluster.sleep(1.0)
 
         mask = "(secret)"
         shown = {"login": {**REAL, "password": mask}, "all": mask, "key": mask, "port": 1}
@@ -192,6 +207,116 @@ def test_a_bucket_is_masked_even_after_an_update_without_the_type(durable: bool)
             await cluster.ask(0, "kv.put", bucket="logins", key="ann", value=SHOWN)
         await cluster.ask(0, "kv.put", bucket="logins", key="stars", value=MASK)
         assert await logins.get("ann") == LOGIN
+
+    run_cluster(scenario, 1)
+
+
+class Row(msgspec.Struct, array_like=True):
+    name: str
+    password: RootModel[SecretStr]
+
+
+@pytest.mark.sim
+def test_declared_secrets_stay_masked_when_their_process_is_gone(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node, reader = cluster[0], cluster[3]
+        await node.kv.bucket("logins").put("ann", REAL)
+        await node.kv.bucket("rows").put("ann", ["ann", TEXT])
+        await node.kv.bucket("others").put("ann", REAL)
+        await node.events.topic("login").publish(REAL)
+        await node.config.set("login", REAL)
+
+        # The process stops at once, like a script. Another one declares something at the same time.
+        reader.kv.bucket("logins", Login)
+        reader.events.topic("login", Login)
+        reader.config.value("login", Login)
+        cluster[1].kv.bucket("rows", Row)
+        await cluster.stop(3)
+        await cluster.sleep(1.0)
+
+        async def shown(operation: str, **arguments: Any) -> str:
+            return str(await cluster.ask(0, operation, **arguments))
+
+        for text in (
+            await shown("kv.get", bucket="logins", key="ann"),
+            await shown("kv.scan", bucket="logins"),
+            await shown("kv.get", bucket="rows", key="ann"),
+            await shown("event.search", topic="login"),
+            await shown("config.get", path="login"),
+        ):
+            assert "ann" in text
+            assert TEXT not in text
+        assert TEXT in await shown("kv.get", bucket="others", key="ann")
+        with pytest.raises(microos.RejectedError, match="would replace a secret"):
+            await cluster.ask(0, "kv.put", bucket="logins", key="ann", value=SHOWN)
+
+        # Deleting the list forgets only what no running process declares.
+        await node.config.delete("secret-fields", namespace="microos")
+        await cluster.sleep(10.0)
+        assert TEXT in await shown("kv.get", bucket="logins", key="ann")
+        assert TEXT not in await shown("kv.get", bucket="rows", key="ann")
+
+    run_cluster(scenario, 4, seed=seed)
+
+
+def test_the_secrets_of_any_number_of_buckets_are_masked() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        for tenant in range(SUBJECTS_MAX + 10):
+            name = node.kv.bucket(f"logins-{tenant}", Login).name
+        await node.kv.bucket(name).put("ann", REAL)
+        await cluster.sleep(1.0)
+
+        assert (await cluster.ask(0, "kv.get", bucket=name, key="ann"))["value"] == SHOWN
+        recorded = node.config.get("secret-fields.declarations", namespace="microos")
+        assert len(recorded) == SUBJECTS_MAX + 1
+
+    run_cluster(scenario, 1)
+
+
+def test_a_running_tail_masks_what_is_declared_later() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        caller = SimpleNamespace(
+            node=node, is_application=False, sends_json=True, confirm_start=trio.lowlevel.checkpoint
+        )
+        await node.events.topic("login").publish({})
+
+        async with aclosing(tail(node, "login", since=1.0, caller=caller)) as events:
+            await anext(events)
+            node.subscribe("login", type=Login)
+            await node.events.topic("login").publish(REAL)
+            assert (await anext(events)).value == SHOWN
+
+    run_cluster(scenario, 1)
+
+
+@pytest.mark.parametrize("protocol", [2, pickle.HIGHEST_PROTOCOL])
+def test_a_pickle_is_masked_wherever_it_starts(protocol: int) -> None:
+    def shown(value: bytes) -> Any:
+        return codec_of(Masked, "").decode_marked(codec_of(bytes, "").encode_marked(value, ""))
+
+    pickled = pickle.dumps(LOGIN, protocol)
+
+    assert TEXT.encode() in pickled
+    assert shown(pickled) == shown(bytes(32) + b'"key"\n' + pickled) == MASK
+    assert shown(b"The end.") == b"The end."
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_only_an_application_increments_a_secret_number(durable: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        kv = cluster[0].kv
+        await kv.bucket("pins", Secret[int], durable=durable).put("ann", Secret[int](4711))
+
+        assert await kv.bucket("pins", int, durable=durable).incr("ann") == 4712
+        assert (await cluster.ask(0, "kv.get", bucket="pins", key="ann"))["value"] == MASK
+        with pytest.raises(microos.RejectedError, match="would show a secret"):
+            await cluster.ask(0, "kv.incr", bucket="pins", key="ann", amount=0)
 
     run_cluster(scenario, 1)
 
@@ -243,6 +368,7 @@ def test_the_console_gets_masks_and_an_application_gets_secrets(node: Any) -> No
     node.db.table("logins", User, database="shop").update("ann", User(name="ann"))
     untyped = node.db.table("logins", database="shop")
     untyped.put("ann", REAL, if_version=untyped.update("ann", untyped.read("ann").value))
+    untyped.put("ann", REAL)  # This drops the marker.
     secret = node.auth.accounts.create("ann", scopes=["microos:admin"])
     token = node.auth.issue("ann", secret).access_token
 

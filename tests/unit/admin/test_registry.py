@@ -87,7 +87,8 @@ async def test_a_declared_operation_has_a_command() -> None:
     assert table.stdout.split() == ["NAME", "VALUE", "sender", "a", "text", "HELLO", "ANN"]
     assert as_json.stdout == '{"sender":"a","text":"hello hello ann"}\n'
     assert stream.stdout == "hello ann\nhello bob\n"
-    assert (wrong.returncode, "'--times': 0 is not in the range" in wrong.stderr) == (2, True)
+    assert wrong.returncode == 2
+    assert "'--times': (not shown) is not in the range" in wrong.stderr
     assert "Greet NAME." in described.stdout
     assert "How often to say hello. Default: 1." in " ".join(described.stdout.split())
 

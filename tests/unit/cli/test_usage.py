@@ -17,19 +17,22 @@ from microos._cli.derived import parse_json
     ("arguments", "message"),
     [
         (["fly"], "No such command 'fly'"),
-        (["members", "--node", "here"], "'--node': expected HOST:PORT, got 'here'"),
+        (["members", "--node", "here"], "'--node': expected HOST:PORT, got (not shown)"),
         (["members", "--timeout", "nan"], "'--timeout': expected a duration such as"),
-        (["members", "--timeout", "soon"], "500ms, 5m or 1h, got 'soon'"),
+        (["members", "--timeout", "soon"], "500ms, 5m or 1h, got (not shown)"),
         (["lock", "", "--", "true"], "'NAME': the value must not be empty"),
-        (["lock", "a", "--ttl", "-1", "--", "true"], "'--ttl': expected more than 0s, got '-1'"),
+        (
+            ["lock", "a", "--ttl", "-1", "--", "true"],
+            "'--ttl': expected more than 0s, got (not shown)",
+        ),
         (["lock", "a", "--wait", "nan", "--", "true"], "'--wait': expected a duration"),
         (["kv", "get", "", "k"], "'BUCKET': the value must not be empty"),
         (["kv", "get", "b", ""], "'KEY': the value must not be empty"),
         (["kv", "put", "b", "k", "1", "--ttl", "nan"], "'--ttl': expected a duration"),
         (["kv", "put", "b", "k", "1", "--if-absent", "--if-version", "3"], "mutually exclusive"),
         (["kv", "delete", "b", "k", "--if-version", "3", "--one"], "remove --one"),
-        (["config", "get", "a..b"], "'PATH': expected dot-separated names, got 'a..b'"),
-        (["call", "shop"], "'SERVICE.FUNCTION': expected SERVICE.FUNCTION, got 'shop'"),
+        (["config", "get", "a..b"], "'PATH': expected dot-separated names, got (not shown)"),
+        (["call", "shop"], "'SERVICE.FUNCTION': expected SERVICE.FUNCTION, got (not shown)"),
         (["services", ""], "the value must not be empty"),
         (["ring", "force-remove", "n3"], "will be permanently lost; pass --yes to confirm"),
     ],
@@ -170,6 +173,6 @@ def test_binding_to_a_host_name_is_rejected_with_the_address_to_use(
 
     assert caught.value.code == 2
     assert capsys.readouterr().err == (
-        "microos-node: bind: expected an IP address, got the hostname 'localhost'; "
+        "microos-node: bind: expected an IP address, got the hostname (not shown); "
         "use 127.0.0.1:0\n"
     )

@@ -98,13 +98,13 @@ def test_a_node_bound_to_all_addresses_must_advertise_one() -> None:
             Settings.load(None, {}, bind=bind, advertise=address, **open_node)
     for wrong in ("10.0.0.5:", "0.0.0.0:1", "example.com:80", ":1"):
         (message,) = validation_errors(advertise=wrong)
-        assert f"got {wrong!r}; use the form 10.0.0.5, 10.0.0.5:7946" in message
+        assert "got (not shown); use the form 10.0.0.5, 10.0.0.5:7946" in message
 
 
 def test_malformed_port_ranges_are_rejected() -> None:
     for wrong in ("127.0.0.1:9-8", "127.0.0.1:0-8", "127.0.0.1:1-65536", "127.0.0.1:1-"):
         assert validation_errors(bind=wrong) == (
-            f"bind: expected HOST:PORT or HOST:FIRST-LAST, got {wrong!r}",
+            "bind: expected HOST:PORT or HOST:FIRST-LAST, got (not shown)",
         )
     (message,) = validation_errors(bind="127.0.0.1:7950-7959", advertise="10.0.0.5:7950")
     assert message.startswith("advertise: expected as many ports as in bind (10)")
@@ -183,11 +183,12 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
     assert caught.value.errors == (
         f"nmae ({file}): no such setting; did you mean name?",
         f"raft ({file}): expected a section [raft], got a single value",
-        f"gossip.probe_interval ({file}): expected a number > 0, got 'often'",
-        "raft.voters (MICROOS_RAFT__VOTERS): expected an integer, got 'x'",
-        "bootstrap (argument): expected one of seeds, solo, join, got 'maybe'",
+        f"gossip.probe_interval ({file}): expected a number > 0, got (not shown)",
+        "raft.voters (MICROOS_RAFT__VOTERS): expected an integer, got (not shown)",
+        "bootstrap (argument): expected one of seeds, solo, join, got (not shown)",
         "preset (argument): expected one of local, lan, wan, got []",
-        "bind: expected HOST:PORT, got 'x'; use the form :7946, :7950-7959 or 10.0.0.5:7946",
+        "bind: expected HOST:PORT, got (not shown); "
+        "use the form :7946, :7950-7959 or 10.0.0.5:7946",
     )
 
 
@@ -196,7 +197,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
     [
         ({"raft": {"heartbeat_interval": 0.2}}, "raft.heartbeat_interval: expected at most"),
         ({"raft": {"dead_after": 1.0}}, "raft.dead_after: expected at least 10 times"),
-        ({"raft": {"voters": 2}}, "raft.voters: expected 0, 1, 3 or 5, got 2"),
+        ({"raft": {"voters": 2}}, "raft.voters: expected 0, 1, 3 or 5, got (not shown)"),
         ({"ring": RingSettings(batch_window=3.0)}, "ring.batch_window: expected at most"),
         ({"ring": {"weight": 17}}, "ring.weight (argument): expected an integer >= 1 and <= 16"),
         ({"ring": {"zone": "z" * 129}}, "ring.zone: expected 0..128 bytes"),
@@ -229,15 +230,15 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"name": "a\nb"}, "name: expected 0..128 bytes of printable characters"),
         ({"name": "é" * 65}, "name: expected 0..128 bytes"),
         ({"cluster": ""}, "cluster: expected 1..255 bytes"),
-        ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, got '127.0.0.1'"),
+        ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, got (not shown)"),
         ({"seeds": ["127.0.0.1:0"]}, "seeds: expected an address with a nonzero port"),
         ({"seeds": ["a:1", "a:1"]}, "seeds: duplicate address 'a:1' (listed 2 times)"),
         (
             {"seeds": [f"a:{n}" for n in range(1, 66)]},
-            "seeds: expected at most 64 addresses, got 65",
+            "seeds: expected at most 64 addresses, but found 65",
         ),
         ({"bootstrap": "join"}, "bootstrap: `join` requires at least one seed address"),
-        ({"data_dir": 3}, "data_dir (argument): expected a path or None, got 3"),
+        ({"data_dir": 3}, "data_dir (argument): expected a path or None, got (not shown)"),
     ],
 )
 def test_invalid_settings_are_reported_with_their_name(
@@ -271,7 +272,7 @@ def test_binding_off_loopback_needs_a_secret() -> None:
             "key 2 must be 32 bytes encoded as base64 or hex, got a string of 0 characters",
         ),
         (f"{KEY}, {KEY}", "keys 1 and 2 have the same ID "),
-        (",".join([KEY] * 9), "expected at most 8 keys, got 9"),
+        (",".join([KEY] * 9), "expected at most 8 keys, but found 9"),
     ],
 )
 def test_invalid_secret_is_not_shown(secret: str, message: str) -> None:

@@ -16,9 +16,11 @@ from microos._base.telemetry.metric_registry import Registry
 from microos._base.telemetry.open_span import internal_work
 from microos._base.telemetry.span import TraceQuery
 from microos._base.telemetry.span_recorder import SpanRecorder, recorders
+from microos._node.internals import features_of
 from microos.trace._search import TraceIndex, propose
 from microos.trace._tree import span_tree
 from microos.trace._web import AsgiTracingMiddleware, WsgiTracingMiddleware
+from tests.support.simulator.scenario import Cluster, run_cluster
 from tests.support.spans import new_recorder
 
 PARENT = {"traceparent": f"00-{'12' * 16}-{'34' * 8}-01"}
@@ -40,7 +42,10 @@ def listed(recorder: SpanRecorder) -> list[str]:
 def recorded(recorder: SpanRecorder) -> list[tuple[str, str, dict[str, object]]]:
     spans = recorder.read(["12" * 16])
     assert {(span.kind, span.parent) for span in spans} == {("server", "34" * 8)}
-    return [(span.name, span.error, span.fields) for span in spans]
+    return [
+        (span.name, span.error, {k: v for k, v in span.fields.items() if k != "path_digest"})
+        for span in spans
+    ]
 
 
 def test_requests_to_fastapi_are_spans(recorder: SpanRecorder) -> None:
@@ -59,12 +64,12 @@ def test_requests_to_fastapi_are_spans(recorder: SpanRecorder) -> None:
     assert "12" * 16 in listed(recorder)
     assert "in order\n" in recorder.read(["12" * 16])[1].traceback
     assert recorded(recorder) == [
-        ("GET /orders/{id}", "", {"path": "/orders/7", "status": 200}),
-        ("GET /orders/{id}", "ZeroDivisionError: division by zero", {"path": "/orders/0"}),
+        ("GET /orders/{id}", "", {"path": "/orders/*", "status": 200}),
+        ("GET /orders/{id}", "ZeroDivisionError: division by zero", {"path": "/orders/*"}),
     ]
 
 
-@pytest.mark.parametrize("token", ["hunter2-correct-horse", "482913", "tulip"])
+@pytest.mark.parametrize("token", ["hunter2-correct-horse", "482913", "tulip", "7"])
 def test_a_trace_keeps_no_token_from_a_path(recorder: SpanRecorder, token: str) -> None:
     fastapi, flask = FastAPI(), Flask("shop")
     fastapi.add_middleware(AsgiTracingMiddleware)
@@ -78,17 +83,16 @@ def test_a_trace_keeps_no_token_from_a_path(recorder: SpanRecorder, token: str) 
 
     assert [(name, fields["path"]) for name, _, fields in recorded(recorder)] == [
         ("GET /reset/{token}/confirm", "/reset/*/confirm"),
-        ("GET /api/v2/missing/*", "/api/v2/missing/*"),
+        ("GET /api/v2/*/*", "/api/v2/*/*"),
         ("GET /<token>", "/*"),
     ]
 
 
-@pytest.mark.parametrize("key", [b"", bytes(32)])
 @pytest.mark.parametrize(("second", "status"), [("o-1", "retried"), ("o-2", "failed")])
 def test_only_a_request_for_the_same_hidden_id_is_a_retry(
-    recorder: SpanRecorder, key: bytes, second: str, status: str
+    recorder: SpanRecorder, second: str, status: str
 ) -> None:
-    recorder.path_key = key
+    recorder.path_key = bytes(32)
     failures = [HTTPException(500)]
     app = FastAPI()
     app.add_middleware(AsgiTracingMiddleware)
@@ -103,6 +107,14 @@ def test_only_a_request_for_the_same_hidden_id_is_a_retry(
             TestClient(app).get(f"/orders/{id}", headers=trace.headers())
 
     assert [row.status for row in span_tree(recorder.read(["12" * 16]))] == ["ok", status, "ok"]
+
+
+def test_a_node_without_a_secret_has_a_path_key_of_its_own() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        keys = {features_of(cluster[n]).kernel.telemetry.recorder.path_key for n in (0, 1)}
+        assert [len(key) for key in keys] == [32, 32]
+
+    run_cluster(scenario, 2, secret=None)
 
 
 def test_internal_requests_are_not_listed(recorder: SpanRecorder) -> None:
@@ -133,11 +145,11 @@ def test_requests_to_flask_are_spans(recorder: SpanRecorder) -> None:
     assert client.get("/orders/7", headers=PARENT).text == "12" * 16
     assert client.get("/orders/0", headers=PARENT).status_code == 500
     assert recorded(recorder) == [
-        ("GET /orders/<int:id>", "", {"path": "/orders/7", "status": 200}),
+        ("GET /orders/<int:id>", "", {"path": "/orders/*", "status": 200}),
         (
             "GET /orders/<int:id>",
             "ZeroDivisionError: division by zero",
-            {"path": "/orders/0", "status": 500},
+            {"path": "/orders/*", "status": 500},
         ),
     ]
     assert "in order\n" in recorder.read(["12" * 16])[1].traceback

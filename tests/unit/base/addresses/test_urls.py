@@ -9,7 +9,7 @@ import pytest
 from microos import Service, Settings
 from microos._base.addresses.url_request import request_for
 from microos._base.addresses.urls import redact_request_url, redact_url, redact_urls
-from microos._base.telemetry.log_record import record
+from microos._base.telemetry.log_record import describe_error, record
 from microos._base.telemetry.recorded_span import to_field_value
 from microos.config._sources import UrlReader
 from microos.db._backends.backend import open_backend
@@ -35,8 +35,8 @@ def test_only_the_credentials_are_removed_from_a_text(text: str, redacted: str) 
     assert redact_urls(text) == redact_urls(redacted) == redacted
 
 
-def test_a_configured_url_keeps_only_its_server_and_path() -> None:
-    assert redact_url("https://ann:s/s@h:1/a.json?k=s") == "https://REDACTED@h:1/a.json?REDACTED"
+def test_a_configured_url_keeps_only_its_server() -> None:
+    assert redact_url("https://ann:s/s@h:1/a.json?k=s") == "https://REDACTED@h:1/*?REDACTED"
 
 
 def test_a_query_that_contains_an_at_sign_is_redacted_entirely() -> None:
@@ -104,7 +104,7 @@ def test_logs_and_spans_do_not_contain_credentials() -> None:
     )
 
     for output in outputs:
-        assert "https://REDACTED@h/a" in str(output)
+        assert "https://REDACTED@h/" in str(output)
         assert "hunter2" not in str(output)
 
 
@@ -126,11 +126,26 @@ def test_text_loses_the_tokens_in_its_urls(text: str, redacted: str | None) -> N
 @pytest.mark.parametrize(
     ("url", "redacted"),
     [
-        ("https://u:p@x.io/services/T01/tulip?a=1", "https://REDACTED@x.io/services/*/*"),
+        ("https://u:p@x.io/services/T01/tulip?a=1", "https://REDACTED@x.io/*/*/*"),
         ("https://x.io/bot123:tulip/send", "https://x.io/*/*"),
-        ("/cart;jsessionid=tulip", "/cart"),
-        ("/v1/orders/7/", "/v1/orders/7/"),
+        ("/cart;jsessionid=tulip", "/*"),
+        ("/api/v1/orders/7/", "/api/v1/*/*/"),
     ],
 )
 def test_a_request_keeps_only_the_start_of_its_path(url: str, redacted: str) -> None:
     assert redact_request_url(url) == redacted
+
+
+@pytest.mark.parametrize("path", ["/tulip", "/471", "/hook/tulip/471", "/api/tulip;471"])
+def test_our_own_text_keeps_no_token_however_short(path: str) -> None:
+    url = f"https://x.io{path}"
+    error = OSError(f"404 for url '{url}'. Max retries exceeded with url: {path} (Caused by)")
+
+    for text in (
+        redact_url(url),
+        describe_error(error, 1000),
+        str(record("warning", "webhook.failed", {"url": url, "error": error})),
+        Settings.local(config={"url": url}).explain(),
+    ):
+        assert "tulip" not in text
+        assert "471" not in text
