@@ -294,7 +294,7 @@ def test_health_endpoints_are_neither_counted_nor_listed_as_requests() -> None:
         listed = [span.name for span in recorder.spans if span.kind == "server"]
 
     assert counted == [("GET *", "rejected", "404")]
-    assert listed == ["GET /missing"]
+    assert listed == ["GET /*"]
 
 
 def test_the_lifespan_and_routes_get_their_own_node(stack: ExitStack) -> None:

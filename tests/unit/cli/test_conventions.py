@@ -399,7 +399,7 @@ def test_following_logs_survives_a_restart(error: Any, monkeypatch: pytest.Monke
 def test_logs_does_not_ignore_a_second_node_filter() -> None:
     ended = terminal.microos("logs", "--node", "a", "--node", "b")
 
-    assert (ended.returncode, "got 'a' and 'b'" in ended.stderr) == (2, True)
+    assert (ended.returncode, "only one node filter" in ended.stderr) == (2, True)
 
 
 # Values.

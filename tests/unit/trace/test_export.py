@@ -354,7 +354,7 @@ def test_the_bridge_keeps_no_token_from_a_url(monkeypatch: pytest.MonkeyPatch) -
         provider.get_tracer("tests").start_span("GET /reset/tulip", attributes=attributes).end()
 
     (span,) = (each for each in recorder.recorders[0].read(["12" * 16]) if each.name != "outer")
-    assert (span.name, span.fields) == ("GET /reset/*", {"url.full": "https://x.io/reset/*"})
+    assert (span.name, span.fields) == ("GET /*/*", {"url.full": "https://x.io/*/*"})
 
 
 def test_a_missing_server_delays_nothing_and_is_reported() -> None:

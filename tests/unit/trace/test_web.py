@@ -111,10 +111,12 @@ def test_only_a_request_for_the_same_hidden_id_is_a_retry(
 
 def test_a_node_without_a_secret_has_a_path_key_of_its_own() -> None:
     async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        assert features_of(cluster[0]).kernel.keyring is None
         keys = {features_of(cluster[n]).kernel.telemetry.recorder.path_key for n in (0, 1)}
         assert [len(key) for key in keys] == [32, 32]
 
-    run_cluster(scenario, 2, secret=None)
+    run_cluster(scenario, 2)
 
 
 def test_internal_requests_are_not_listed(recorder: SpanRecorder) -> None:
