@@ -798,8 +798,14 @@ class Bucket[T](Handle):
             def send(wait: float) -> Awaitable[int]:
                 return in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
 
-            with self._turn(self._kind("increments"), timeout) as turn:
-                return await turn.write(0, send)
+            try:
+                with self._turn(self._kind("increments"), timeout) as turn:
+                    return await turn.write(0, send)
+            except RejectedError as error:
+                # The storage takes an integer with a secret marker for another type. Nothing was
+                # added, so an update decides. The subclasses are about rights and limits.
+                if type(error) is not RejectedError:
+                    raise
         # Converting a primitive value runs none of the application's code, so any thread may do it.
         executor = run_inline if self._codec.is_primitive else caller_executor()
         turn = self._turn(self._kind("updates"), timeout)

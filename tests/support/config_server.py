@@ -26,6 +26,7 @@ class ConfigServer:
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._thread = Thread(target=self._server.serve_forever, args=(0.01,))
         self.url = f"http://127.0.0.1:{self._server.server_port}/shop.json"
+        self.shown_url = self.url.replace("shop.json", "*")
 
     def __enter__(self) -> Self:
         self._thread.start()

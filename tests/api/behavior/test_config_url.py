@@ -27,6 +27,6 @@ async def test_a_hook_and_the_first_read_have_the_values_of_the_url(app: App) ->
 async def test_a_response_that_cannot_be_parsed_stops_the_start(app: App) -> None:
     with (
         ConfigServer("<html>") as server,
-        pytest.raises(microos.SettingsError, match=f"config.url: .*{server.url}"),
+        pytest.raises(microos.SettingsError, match=f"config.url: .*{server.shown_url}"),
     ):
         await app.open(config={"url": server.url})

@@ -104,7 +104,7 @@ def test_nothing_runs_until_the_url_has_been_read(client: bool, has_hook: bool) 
         found = await cluster[0].monitor.findings(test_network=True)
         [outage] = [each for each in found if each.check == "node_not_ready"]
         assert (outage.level, outage.subject) == ("critical", node.name)
-        assert server.url in outage.problem
+        assert server.shown_url in outage.problem
         assert seen == []
 
         server.status = 200

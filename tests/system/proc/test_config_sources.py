@@ -105,7 +105,7 @@ def test_new_processes_have_the_last_good_values_until_the_server_stops(machine:
         seen = visit(machine, unless_pid=seen["worker"][0])
         assert seen["worker"][1:] == seen["child"][1:] == ["hunter2", "live"]
         problems = " ".join(machine.request("GET", "/doctor"))
-        assert all(part in problems for part in (str(file), "line 2", remote.url, "503"))
+        assert all(part in problems for part in (str(file), "line 2", remote.shown_url, "503"))
 
         kept = [path for path in copies() if path not in before]
         assert kept

@@ -172,7 +172,7 @@ def test_a_client_finds_a_service_and_retries_idempotent_requests_elsewhere(
         spans = {each.id: each for each in nodes[0].traces.read(trace.split("-")[1]).spans}
         attempt = spans[seen["trace"].split("-")[2]]
         assert (attempt.kind, attempt.fields) == ("attempt", {"node": "n0"})
-        assert spans[attempt.parent].fields == {"method": "PUT", "path": "/pay", "status": 200}
+        assert spans[attempt.parent].fields == {"method": "PUT", "path": "/*", "status": 200}
         assert sum(each.kind == "call" for each in spans.values()) == 30
         assert "id=1" not in repr(spans)
         testing.eventually(

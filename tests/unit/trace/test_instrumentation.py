@@ -47,8 +47,8 @@ def check_application(folder: Path, queries: list[str], **variables: str) -> Non
             (span["fields"]["http.url"].rpartition("/")[2], span.get("error"), span.get("rejected"))
             for span in requests
         ] == [
-            ("200", None, None),
-            ("404", "status 404", True),
+            ("*", None, None),
+            ("*", "status 404", True),
             ("*", "ConnectionError", None),
         ], name
         if not name.startswith("own"):
