@@ -388,7 +388,10 @@ class SearchEngineBackend:
                 raise _SearchEngineError(503, document["error"])
         except Exception as error:
             return UncertainWriteError(str(error))
-        return token in _tokens(document)
+        if document["found"]:
+            return token in _tokens(document)
+        revision = vars(self._last_read).get(write.table, {}).get((write.row.id, write.version))
+        return self._doubt_after_failover(write.table, write.row.id, revision) or False
 
     def _bulk(self, actions: Sequence[Action]) -> list[bool | Exception]:
         """Run actions, and return for each True if applied, False for a conflict, or its error."""
@@ -414,10 +417,30 @@ class SearchEngineBackend:
         try:
             self._client.delete(index=self._index(table), id=_hash(id), **revision.guard)
         except Exception as error:
-            if _status_of(error) in (404, 409):
-                return False
-            raise
+            if _status_of(error) not in (404, 409):
+                raise
+            if doubt := self._doubt_after_failover(table, id, revision):
+                raise doubt from error
+            return False
         return True
+
+    def _doubt_after_failover(
+        self, table: str, id: str, revision: _Revision | None
+    ) -> UncertainWriteError | None:
+        """Return an error if a conflict that left no token to go by may be with the write itself.
+
+        That takes a new primary (see `_is_own_write`) since the revision that it was to replace.
+        """
+        # Only a write reveals the shard's primary term, so we delete a document that never exists.
+        probe = {"_index": self._index(table), "_id": "microos_probe", "routing": _hash(id)}
+        try:
+            (item,) = self._client.bulk(body=[{"delete": probe}])["items"]
+            term = item["delete"]["_primary_term"]
+        except Exception as error:
+            return UncertainWriteError(f"the shard's primary didn't confirm a conflict: {error}")
+        if term == (1 if revision is None else revision.guard["if_primary_term"]):
+            return None
+        return UncertainWriteError("the engine may have repeated the write after a failover")
 
     def _revision(self, table: str, id: str, version: int) -> _Revision | None:
         """Return what it takes to replace a row, or None if its version differs."""

@@ -11,9 +11,10 @@ import pytest
 
 from microos.db._backends import opensearch as _opensearch
 from microos.db._backends.backend import NEVER, open_backend
+from microos.db._backends.errors import UncertainWriteError
 from microos.db._records.messages import TableDefinition
 from microos.db._serving.database import Database
-from microos.errors import RejectedError
+from microos.errors import ConflictError, RejectedError
 from tests.support.servers.index_templates import install_log_template, rest
 
 ORDERS = TableDefinition("orders", {"total": "integer", "customer": "text"})
@@ -165,6 +166,36 @@ def test_a_repeated_write_is_recognized_after_another_has_replaced_it(
 
     assert database.write(ORDERS, "a", '{"total":2}', "update", version, None) > version
     assert other.count(ORDERS, {"total": 3}) == 1
+
+
+@pytest.mark.parametrize("has_failed_over", [True, False])
+@pytest.mark.parametrize("operation", ["delete", "update"])
+def test_a_conflict_that_leaves_no_record_is_only_certain_on_the_same_primary(
+    operation: str, has_failed_over: bool, server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = f"gone_{operation}_{has_failed_over}".lower()
+    database, other = (
+        Database("shop", open_backend(f"{server}/{name}", 1), time.time) for _ in range(2)
+    )
+    version = put(database, "a", total=1)
+    backend: Any = database.backend
+    revision = backend._revision
+
+    def lose_the_record(*arguments: Any) -> Any:
+        found = revision(*arguments)
+        other.delete(ORDERS, "a", None)
+        if has_failed_over:  # Reopening an index starts a new primary term, as a failover does.
+            rest(server, "POST", f"/{name}-orders.1/_close")
+            rest(server, "POST", f"/{name}-orders.1/_open")
+        return found
+
+    monkeypatch.setattr(backend, "_revision", lose_the_record)
+
+    with pytest.raises(UncertainWriteError if has_failed_over else ConflictError):
+        if operation == "delete":
+            database.delete(ORDERS, "a", version)
+        else:
+            database.write(ORDERS, "a", '{"total":2}', "update", version, None)
 
 
 def test_opensearch_avoids_a_frozen_server(
