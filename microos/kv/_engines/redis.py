@@ -54,7 +54,7 @@ from microos.kv._engines.redis_connections import (
     check_tls_files,
 )
 from microos.kv._engines.redis_sentinel import SENTINEL_PORT, Sentinels
-from microos.kv._engines.redis_witnesses import witness_names
+from microos.kv._engines.redis_witnesses import slot_probes, witness_names
 from microos.ring.conditional_write import conflict
 from microos.ring.entry import EXPIRY_MAX, VERSION_SIZE, pack_entry, version_to_int
 
@@ -393,10 +393,42 @@ class RedisBackend(UnorderedBackend):
     def scan(self, prefix: bytes) -> Iterator[Sequence[bytes]]:
         pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", self._prefix + prefix) + b"*"
         try:
-            for address in self._discover():
-                yield from self._scan_server(self._pool_of(address), pattern)
+            primaries = self._discover()
+            if (slots := self._slots) is None:
+                yield from self._scan_server(self._pool_of(primaries[0]), pattern)
+            else:
+                yield from self._scan_cluster(slots.copy(), pattern)
         except redis.RedisError as error:
             raise _translate(error, is_write=False) from None
+
+    def _scan_cluster(self, owners: list[Address], pattern: bytes) -> Iterator[Sequence[bytes]]:
+        # Resharding can take a key from a server that we have yet to scan to one that we are done
+        # with. So after its pass, we ask each server for an absent key in each of its slots. If it
+        # redirects us, it has begun to give that slot away, and the receiver gets another pass.
+        probes = {key_slot(key): key for key in slot_probes(self._prefix)}
+        pending: dict[Address, list[int]] = {}
+        for slot in probes:
+            pending.setdefault(owners[slot], []).append(slot)
+
+        for _ in range(ATTEMPTS_MAX * len(pending)):
+            address = next(iter(pending))
+            slots = pending.pop(address)
+            yield from self._scan_server(self._pool_of(address), pattern)
+
+            commands: list[Command] = []
+            for slot in slots:
+                if owners[slot] != address:  # It may still be importing the slot.
+                    commands.append((b"ASKING",))
+                commands.append((b"GET", probes[slot]))
+            for reply in self._exchange({address: commands})[address]:
+                if isinstance(reply, AskError):
+                    receiver = (reply.host or address[0], reply.port)
+                    pending.setdefault(receiver, []).append(reply.slot_id)
+                else:
+                    _checked(reply)
+            if not pending:
+                return
+        raise UnavailableError("Redis: hash slots kept moving during the scan; try again")
 
     def _scan_server(self, pool: RedisPool, pattern: bytes) -> Iterator[Sequence[bytes]]:
         # The whole pass uses one connection. Another one might lead to a new primary, which orders

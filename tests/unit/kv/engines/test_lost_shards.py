@@ -10,6 +10,7 @@ from redis.crc import key_slot
 import microos
 from microos.errors import RejectedError, UnavailableError, UncertainError
 from microos.kv._engines.move import BucketMove
+from microos.kv._engines.redis import RedisBackend
 from tests.support.app import PATIENCE
 from tests.support.servers.caches import connect, running_cache, running_redis_cluster
 from tests.support.servers.databases import PASSWORD
@@ -141,6 +142,32 @@ async def test_every_step_of_a_resharding_is_served(shards: Shards) -> None:
         target.flushall()
         with pytest.raises(UnavailableError, match="no trace"):
             await bucket.get(shards.lost)
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+async def test_a_scan_finds_a_key_that_migrates_to_a_shard_that_it_has_passed(
+    shards: Shards, is_finished: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, target = shards.clients[-1], shards.clients[0]
+    source_id, target_id = (each.execute_command("CLUSTER", "MYID") for each in (source, target))
+    names = (PREFIX + b"stock:" + key.encode() for key in KEYS)
+    name = next(each for each in names if shards.owner_of(each) is source)
+    slot, port = key_slot(name), target.get_connection_kwargs()["port"]
+    scan_server = RedisBackend._scan_server
+
+    def scan_and_migrate(*arguments: Any) -> Iterator[Any]:
+        yield from scan_server(*arguments)
+        monkeypatch.undo()
+        target.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", source_id)
+        source.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", target_id)
+        source.migrate("127.0.0.1", port, name, 0, 60_000, auth=PASSWORD)
+        for each in (target, *shards.clients) if is_finished else ():
+            each.execute_command("CLUSTER", "SETSLOT", slot, "NODE", target_id)
+
+    async with opened(shards.settings) as node:
+        await stock(node, False).put_many(KEYS)
+        monkeypatch.setattr(RedisBackend, "_scan_server", scan_and_migrate)
+        assert await stock(node, False).list_keys() == sorted(KEYS)
 
 
 async def test_a_prefix_with_a_hash_tag_needs_only_its_marker(shards: Shards) -> None:
