@@ -32,7 +32,7 @@ from microos.db._outbox.relay import OWNER_ROW
 from microos.db._outbox.relay import SCHEMA as OUTBOX
 from microos.db._records.fields import IndexedFields
 from microos.db._serving.catalog import UNFINISHED_COPY, Catalog, batches, is_copy_of, pages
-from microos.db._serving.copy_fence import announce_copy, closed_to_writers, id_of_copy
+from microos.db._serving.copy_fence import UNANNOUNCED, announce_copy, closed_to_writers, id_of_copy
 from microos.errors import ConflictError, RejectedError, UncertainError
 
 
@@ -40,8 +40,9 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
     """Copy all tables of a database into an empty one, and return the number of records in each.
 
     Records keep their versions, timestamps and TTLs, and unpublished events are copied too. The
-    cluster accepts the copy under the source's name, unless the source has been written to since.
-    Once it has served the copy, it refuses the source. `Databases.deregister` overrides both.
+    cluster accepts the copy under the source's name, unless the source has been written to since,
+    or was read-only, so that the copy couldn't leave a note there. Once the cluster has served the
+    copy, it refuses the source. `Databases.deregister` overrides these refusals.
 
     This function blocks, needs no node, and raises the drivers' exceptions if a database fails.
     Stop every node that serves the source first. If the copy fails or is interrupted, the target
@@ -184,7 +185,7 @@ def _verified(
     new: DatabaseBackend,
     tables: Mapping[str, FieldKinds],
     copied: Mapping[str, _Checksum],
-) -> Iterator[int | None]:
+) -> Iterator[int]:
     """Raise unless both databases have the rows that were copied, and yield the copy's number.
 
     Pages aren't read from one snapshot, so a writer's changes may be missing, or partly there.
@@ -214,11 +215,12 @@ def _verified(
     # A SQL source makes writers wait. To keep that short, its last pass only adds up the rows.
     if not is_as_copied(old):
         raise _source_changed()
-    announced = None
+    announced = UNANNOUNCED
     try:
         announced = announce_copy(old_catalog)
     except Exception as error:
-        # A source that we may only read can still be copied. If it is down, `freeze` says so.
+        # A source that we may only read can still be copied, but only an operator can tell that
+        # it has taken no write since. If it is down, `freeze` says so.
         if old.classify_error(error) in (UncertainError, None):
             raise
     expected = {name: (each.count, each.versions) for name, each in copied.items()}

@@ -220,6 +220,8 @@ def demoted(old: Server, new: Server, proxy: TcpProxy) -> Iterator[None]:
         eventually(lambda: not execute(old, earlier), "the last writable transactions have ended")
     yield
     copy_database(old.url, new.url)
+    id = execute(old, "SELECT _data FROM _database WHERE _id = 'id'")  # A replica has the same ID.
+    execute(new, f"UPDATE _database SET _data = '{id}' WHERE _id = 'id'")
     proxy.server = port_of(new)
 
 

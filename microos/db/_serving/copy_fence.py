@@ -6,10 +6,11 @@ writers look at it. They trust one look for `INTERVAL` seconds, which the copy w
 may be delayed for any time on its way, so it is only acknowledged if such a look is still valid
 once it has been applied.
 
-The row also counts the copies. A node may go on serving the source after a copy has succeeded, and
+The row also numbers the copies. A node may go on serving the source after a copy has succeeded, and
 that copy must not take over the source's name without the node's writes. So each copy has its
 number in its ID, and a write is only acknowledged once the cluster has recorded that the copies up
-to the number that the writer has seen are outdated (`service.py`).
+to the number that the writer has seen are outdated (`service.py`). While one of them isn't, a read
+only counts once the cluster has confirmed that the copy hasn't taken over.
 
 All functions block.
 """
@@ -30,7 +31,10 @@ from microos.errors import ConflictError
 ROW = "copied"
 
 INTERVAL = 1.0
-"""Seconds for which a writer relies on having found the source open."""
+"""Seconds for which a node relies on having found the source open."""
+
+UNANNOUNCED = 0
+"""The number of a copy whose source couldn't be told of it. It is outdated from the start."""
 
 
 class _State(msgspec.Struct, frozen=True):
@@ -43,7 +47,7 @@ class _State(msgspec.Struct, frozen=True):
 
 
 class CopyFence:
-    """Tells a database's writers whether a copy has closed it, and how many copies there are."""
+    """Tells a database's node whether a copy has closed it, and which copy is the latest."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -51,6 +55,11 @@ class CopyFence:
         self._updating = threading.Lock()
         self.copies = 0
         """The highest number of a copy that `is_closed` has seen."""
+
+    @property
+    def is_known_open(self) -> bool:
+        """Whether the last look is still valid. This doesn't block."""
+        return time.monotonic() < self._open_until
 
     def is_closed(self) -> bool:
         # The interval starts before the read, because the response may be delayed.
@@ -70,9 +79,8 @@ def has_been_copied(catalog: Catalog) -> bool:
     return catalog.read(ROW) is not None
 
 
-def id_of_copy(source_id: str, number: int | None) -> str:
-    """Return a new ID for a copy. It has no number if the source couldn't be written to."""
-    return f"{source_id}.{os.urandom(4).hex()}" + ("" if number is None else f"-{number}")
+def id_of_copy(source_id: str, number: int) -> str:
+    return f"{source_id}.{os.urandom(4).hex()}-{number}"
 
 
 def is_outdated(id: str, source_id: str, outdated_copies: int) -> bool:
@@ -83,10 +91,12 @@ def is_outdated(id: str, source_id: str, outdated_copies: int) -> bool:
 
 
 def announce_copy(catalog: Catalog, closed_by: str | None = None) -> int:
-    """Count a new copy, and return its number once no writer relies on an earlier look."""
+    """Give a new copy its number, and return that once no node relies on an earlier look."""
     while True:
         row = catalog.read(ROW)
-        number = _state_of(row).copies + 1
+        # A source that is restored from a dump forgets its later copies, whereas the cluster
+        # remembers that their numbers are outdated. Going by the clock avoids those numbers.
+        number = max(_state_of(row).copies + 1, time.time_ns() // 1_000_000)
         if _write(catalog, _State(number, closed_by), row):
             time.sleep(INTERVAL)
             return number

@@ -204,6 +204,29 @@ class ServedDatabase:
                     raise self._translate(error, database, is_check=False) from error
                 is_retry = True
 
+    async def read[R](self, function: Callable[[Database], R], item: object = None) -> R:
+        """Like `use`, for a read, which only succeeds if no copy has taken over."""
+        database, id = self._database, self._id
+        result = await self.use(function, item=item)
+        assert database is not None
+        await self._require_no_takeover(database, id)
+        return result
+
+    async def _require_no_takeover(self, database: Database, id: str) -> None:
+        """Raise if a copy has replaced a database that we have just read from."""
+        # A node that the cluster takes for dead hears of a takeover late. So we ask the cluster,
+        # but only while there is a copy that can take over, which the next write ends.
+        fence = database.fence
+        is_being_copied = False
+        if database.backend.blocks and not fence.is_known_open:
+            is_being_copied = await self.use(lambda _: fence.is_closed())
+        assigned = self._assignments.current.get(self.name)
+        if is_being_copied or fence.copies > (assigned.outdated_copies if assigned else 0):
+            await self._require_current_config()
+            assigned = self._assignments.current.get(self.name)
+        if assigned is not None and is_copy_of(assigned.id, id):
+            raise UnavailableError(str(self._replaced_by_copy()), reason="connection_lost")
+
     async def write(self, request: WriteRequest) -> int:
         """Write a record, possibly in a batch with others, and return its new version."""
 
@@ -229,7 +252,11 @@ class ServedDatabase:
             ) from error
 
         database, id = self._database or database, self._id  # We may have reconnected meanwhile.
-        result = await self.use(function, writes=True, item=item)
+        try:
+            result = await self.use(function, writes=True, item=item)
+        except ConflictError:
+            await self._require_no_takeover(database, id)  # The error tells of a record's state.
+            raise
         try:
             await self._outdate_copies(database, id)  # The write may have found a new copy.
         except MicroosError as error:
@@ -448,14 +475,20 @@ class ServedDatabase:
         # copy never gets. Tables should work without a quorum, though, so we only insist on one if
         # the database says that it has a copy.
         try:
+            await self._require_current_config()
+        except UnavailableError:
+            if await self._maintain(database, lambda each: has_been_copied(each.catalog)):
+                raise
+
+    async def _require_current_config(self) -> None:
+        try:
             await self._kernel.log.barrier(timeout=LOG_WAIT)
         except UnavailableError as error:
-            if await self._maintain(database, lambda each: has_been_copied(each.catalog)):
-                raise UnavailableError(
-                    f"database {self.name!r} has been copied, and isn't served until the cluster "
-                    f"confirms that the copy hasn't replaced it: {error}",
-                    reason=error.reason,
-                ) from error
+            raise UnavailableError(
+                f"database {self.name!r} has been copied, and isn't served until the cluster "
+                f"confirms that the copy hasn't replaced it: {error}",
+                reason=error.reason,
+            ) from error
 
     async def _claim(self, id: str, *, is_persistent: bool) -> None:
         """Register this database ID under the name, unless another database already uses the name.
@@ -504,8 +537,9 @@ class ServedDatabase:
             if is_outdated(id, existing.id, existing.outdated_copies):
                 raise ConflictError(
                     f"{rejection}: the URL points to a copy, but the original has been written to "
-                    "since; stop the nodes that serve it, and copy it again into an empty "
-                    "database. To go on without those writes, as when you restore a backup, run "
+                    "since, or was read-only to the copy, so that a write would go unnoticed; "
+                    "stop the nodes that serve it, and copy it again into an empty database. To go "
+                    "on without any later writes, as when you restore a backup, run "
                     f"`microos db deregister {self.name}`",
                     reason=REPLACED_REASON,
                 )
@@ -628,7 +662,7 @@ class _TableGuard:
         def read_as_declared(database: Database) -> R:
             return read(database, schema)
 
-        return await self._served.use(read_as_declared, item=item)
+        return await self._served.read(read_as_declared, item=item)
 
     async def _read_without_creating[R](
         self, table: str, read: Callable[[Database, TableDefinition], R], empty: R
@@ -640,7 +674,7 @@ class _TableGuard:
                 return empty
             return read(database, TableDefinition(table))
 
-        return await self._served.use(read_if_present)
+        return await self._served.read(read_if_present)
 
     def require(self, permission: str, operation: str, schema: TableDefinition) -> None:
         """Raise `UnauthorizedError` unless the caller may read or write a table."""
@@ -705,7 +739,7 @@ def build_database_service(
 
     @service.rpc(idempotent=True, internal=True, public=True)
     async def tables() -> dict[str, dict[str, FieldKind]]:
-        all_tables = await served.use(Database.tables)
+        all_tables = await served.read(Database.tables)
         return {
             name: dict(fields)
             for name, fields in all_tables.items()

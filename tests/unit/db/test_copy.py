@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -265,13 +266,43 @@ def test_a_copy_fails_if_another_has_let_the_writers_in(
 
 
 @pytest.mark.srv
-def test_a_user_who_may_only_read_can_copy(source: str, target: str) -> None:
+async def test_a_copy_by_a_user_who_may_only_read_replaces_its_source_only_if_accepted(
+    source: str, target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "CHECK_INTERVAL", 0.05)
     with running("postgresql") as server, closing(SQLBackend(server.url, 1)) as backend:
         copy_database(source, server.url)
         with backend.transaction() as connection:
             connection.exec_driver_sql("CREATE USER reader PASSWORD 'x' IN ROLE pg_read_all_data")
         reader = backend.url.set(username="reader", password="x")
         assert copy_database(reader, target) == {"orders": 5}
+        original = {"shop": service.DatabaseAssignment(backend.identify(""), "other")}
+
+    async with microos.open() as node:
+        await node.wait_ready()
+        await service.assignments(node.config).update(lambda _: original)
+        await node.db.serve("shop", target)
+        orders = node.db.table("orders", database="shop")
+        with pytest.raises(UnavailableError):
+            await orders.count()
+        with trio.fail_after(PATIENCE):
+            while "was read-only to the copy" not in str(await node.monitor.checks()):  # noqa: ASYNC110
+                await trio.sleep(0.02)
+            await node.db.deregister("shop")
+            while node.db.all()[0].health != "passing":  # noqa: ASYNC110 - no event reports this
+                await trio.sleep(0.02)
+        assert await orders.count() == 5
+
+
+def test_a_restored_source_does_not_reuse_the_number_of_a_copy(source: str, target: str) -> None:
+    def number_of_a_copy(url: str, suffix: str) -> int:
+        copy_database(url, target + suffix)
+        with opened(target + suffix) as copy:
+            return int(copy.backend.identify("").rpartition("-")[2])
+
+    path = Path(source.removeprefix("sqlite:///"))
+    path.copy(f"{path}.dump")
+    assert number_of_a_copy(source, "1") < number_of_a_copy(f"{source}.dump", "2")
 
 
 async def test_the_source_is_served_until_its_copy_has_been_and_then_only_if_accepted(
@@ -359,6 +390,54 @@ async def test_a_node_that_has_not_heard_of_the_takeover_acknowledges_no_write(
         with pytest.raises(UnavailableError, match="nothing was written"):
             await orders.delete("b")
     assert len(contents(source)["orders"]) == 6
+
+
+async def test_reading_a_source_takes_a_quorum_while_a_copy_can_replace_it(
+    source: str, target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with microos.open() as node:
+        await node.wait_ready()
+        await node.db.serve("shop", source)
+        orders = node.db.table("orders", database="shop")
+
+        async def assert_reads(*, need_quorum: bool) -> None:
+            with monkeypatch.context() as patch:
+                cut_off = AsyncMock(side_effect=microos.errors.NoQuorumError("cut off"))
+                patch.setattr(node._kernel.log, "barrier", cut_off)
+                for read in (orders.count, partial(orders.read, "b")):
+                    with pytest.raises(UnavailableError) if need_quorum else nullcontext():
+                        await read()
+            assert await orders.count() == 5
+
+        await assert_reads(need_quorum=False)
+        await trio.to_thread.run_sync(copy_database, source, target)
+        await assert_reads(need_quorum=True)
+        await orders.put("b", {"n": 2})
+        await assert_reads(need_quorum=False)
+
+
+@pytest.mark.parametrize("operation", ["read", "count", "create"])
+async def test_a_node_that_has_not_heard_of_the_takeover_reveals_no_record(
+    operation: str, source: str, target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hear_of_it(*, timeout: float) -> None:
+        monkeypatch.setattr(node._kernel.log, "barrier", barrier)
+        await service.assignments(node.config).update(lambda _: moved)
+
+    monkeypatch.setattr(service, "CHECK_INTERVAL", 3600.0)
+    async with microos.open() as node:
+        await node.wait_ready()
+        await node.db.serve("shop", source)
+        orders = node.db.table("orders", database="shop")
+        await trio.to_thread.run_sync(copy_database, source, target)
+        with opened(target) as copy:
+            moved = {"shop": service.DatabaseAssignment(copy.backend.identify(""), "other")}
+        barrier = node._kernel.log.barrier
+        monkeypatch.setattr(node._kernel.log, "barrier", hear_of_it)
+
+        arguments = {"read": ["b"], "count": [], "create": ["b", {"n": 2}]}[operation]
+        with pytest.raises(UnavailableError, match="a copy has replaced"):
+            await getattr(orders, operation)(*arguments)
 
 
 async def test_a_copy_is_not_served_beside_its_source(source: str, target: str) -> None:
