@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from microos._kernel.kernel import Kernel
-from microos.errors import RejectedError
+from microos.errors import MicroosError, RejectedError
 from microos.kv._bucket import Bucket, BucketOptions, is_visible
 from microos.kv._caching.near_cache import NearCache
 from microos.kv._caching.near_cached_bucket import NearCachedBucket
@@ -21,6 +21,7 @@ from microos.kv._memory.bucket import (
     find_buckets,
 )
 from microos.kv._memory.driver import StoreDriver
+from microos.kv._move_fence import FENCES_BUCKET, MoveFences, outwait_other_nodes
 from microos.ring.entry import is_evictable, is_tombstone
 
 if TYPE_CHECKING:
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
 
 CACHE_SAMPLE = 16
 """How many of a bucket's keys are read to find out whether it is a cache."""
+
+RING_LOOK_TIMEOUT = 1.0
+"""The most seconds by which a look for a fence delays an operation on the ring."""
 
 
 class Buckets:
@@ -54,6 +58,19 @@ class Buckets:
         self._kernel = kernel
         self._engines = engines
         self._near_cache = near_cache
+        self._fences = MoveFences(kernel, self._has_ring_fence)
+        self.ring_fences = self.internal(FENCES_BUCKET, bool)
+
+    async def _has_ring_fence(self, name: str, wait: float) -> bool:
+        # A key must stay available as long as its own owners are. A move reads every slot, so if
+        # the fence's owners are out of reach, those of the operation's key have been missing too.
+        try:
+            return bool(await self.ring_fences.get(name, timeout=min(wait, RING_LOOK_TIMEOUT)))
+        except MicroosError:
+            return False
+
+    async def outwait_other_nodes(self) -> None:
+        await outwait_other_nodes(self._kernel)
 
     def is_external(self, name: str) -> bool:
         """Return whether the settings put a bucket on an external engine. Threads: any."""
@@ -80,6 +97,7 @@ class Buckets:
             self._kernel.access,
             self.durable.declared,
             self._near_cache,
+            self._fences,
             evict=evict,
         )
 

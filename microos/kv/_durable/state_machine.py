@@ -628,13 +628,19 @@ class DurableNames(TypedStateMachine[NamesCommand, DurableWritten, _NamesState])
                 reason="misplaced",
             )
 
-    def confirm_write(self, bucket: str, is_on_engine: bool | None) -> None:
-        """Raise if a move may have missed a write that has just been applied. Threads: any."""
+    def confirm(self, bucket: str, is_on_engine: bool | None, *, has_written: bool) -> None:
+        """Raise if a move has begun during an operation that has just ended. Threads: any."""
         with suppress(UnavailableError):
             self.require_in_place(bucket, is_on_engine)
             # A move to the cluster can also make the bucket durable.
             if not (is_on_engine and (self.location_of(bucket) or "").startswith(CLUSTER)):
                 return
+        if not has_written:
+            raise UnavailableError(
+                f"a move of bucket {bucket!r} began during the read; read it again once the move "
+                "is finished",
+                reason="misplaced",
+            )
         raise UncertainError(
             f"a move of bucket {bucket!r} began during the write, and may have missed it; look at "
             "the key once the move is finished",

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.concurrency.resettable_event import ResettableEvent
-from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder
 from microos._base.encoding.hashing import xxh3
 from microos._base.ordered_set import OrderedSet
 from microos._base.telemetry.log_record import log_event
@@ -39,7 +39,6 @@ from microos._base.telemetry.metric_registry import MetricFamily, Sample
 from microos._base.timing.clock import Clock
 from microos._base.types import NodeId, unpack_position
 from microos._kernel.calls.data_path import DataPath
-from microos._kernel.calls.incoming import IncomingCall
 from microos._kernel.consensus.ask_member.queries import MemberQuery
 from microos._kernel.execution.handle import in_caller, in_node
 from microos._kernel.kernel import Kernel
@@ -52,7 +51,6 @@ from microos.errors import (
     UnavailableError,
     UncertainError,
 )
-from microos.gossip.members import MemberState
 from microos.kv._durable.expiry import DurableExpiry
 from microos.kv._durable.state_machine import (
     CLUSTER,
@@ -77,14 +75,6 @@ from microos.kv._durable.state_machine import (
 from microos.raft.diagnostics import BecameLeader
 from microos.ring.conditional_write import UPDATE_HOLD
 from microos.ring.entry import SEPARATOR, expiry_of
-
-CATCH_UP_ENDPOINT = "microos.kv.catch_up"
-
-CATCH_UP_PATIENCE = 30.0
-"""Seconds for which a move waits for a node to either catch up or be declared dead."""
-
-CATCH_UP_RETRY_DELAY = 0.5
-"""Seconds between the requests to such a node."""
 
 TURN_WAIT = 1.0
 """Seconds after which an update stops queueing behind others and proceeds, risking a conflict."""
@@ -252,7 +242,6 @@ class DurableStore:
             wait=POLL_WAIT,
         )
 
-        kernel.calls.serve(CATCH_UP_ENDPOINT, self._serve_catch_up, while_draining=True)
         kernel.state_machines.register(self.declared, self._on_names_changed)
         kernel.state_machines.keep_last_known(self.declared)
         kernel.telemetry.subscribe(BecameLeader, self._check_names_soon)
@@ -421,30 +410,6 @@ class DurableStore:
         command = RecordBucketMarker(bucket, location, marker, replaces, is_on_engine)
         await self._change_names(command, deadline)
         await self.current_location(bucket, deadline)
-
-    async def inform_all_nodes(self, wait: float) -> tuple[str, ...]:
-        """Bring every live node's `declared` up to date, and return the names of any that fail."""
-        give_up_at = self._clock.now() + CATCH_UP_PATIENCE
-        call_all = partial(self._kernel.broadcaster.call_all, CATCH_UP_ENDPOINT, b"", None, wait)
-        pending = self._live_nodes()
-        while True:
-            _, missing = await call_all(nodes=pending)
-            # A worker that has just exited or been killed still counts as live for a few seconds.
-            # Failing would leave the bucket closed, so we ask again until we know what it is.
-            pending = {id: name for id, name in self._live_nodes().items() if name in missing}
-            if not pending or self._clock.now() >= give_up_at:
-                return tuple(sorted(pending.values()))
-            await self._clock.sleep(CATCH_UP_RETRY_DELAY)
-
-    def _live_nodes(self) -> dict[str, str]:
-        """Return the names of the nodes that a move waits for, by ID."""
-        # A dead member stays listed for a day, during which no bucket could be moved.
-        members = self._kernel.members.all()
-        return {each.node_id: each.name for each in members if each.state <= MemberState.SUSPECT}
-
-    async def _serve_catch_up(self, call: IncomingCall) -> bytes:
-        await self._kernel.log.barrier(timeout=self._settings.timeout)
-        return encode(None)
 
     async def require_on_engine(
         self,

@@ -44,11 +44,13 @@ from microos.kv._engines.client import (
     EngineRequest,
     EngineScan,
     EngineWrite,
+    has_failed,
     marker_of,
 )
 from microos.kv._engines.markers import BucketMarkers
 from microos.kv._engines.primaries import LOG_WAIT, Primaries
 from microos.kv._memory.driver import StoreDriver, create_write_queue
+from microos.kv._move_fence import MoveFences
 from microos.ring.entry import (
     NO_VERSION,
     VERSION_SIZE,
@@ -93,6 +95,7 @@ class BucketEngines:
         self.writes: dict[EngineClient, WriteQueue] = {}
         """Each engine has a queue of its own, so that its outage doesn't hold up the others."""
         self.markers: dict[EngineClient, BucketMarkers] = {}
+        self.fences: dict[EngineClient, MoveFences] = {}
 
         settings = kernel.settings.kv
         for assignment in sorted(settings.backends, key=_precedence):
@@ -108,7 +111,8 @@ class BucketEngines:
         if engine_client is not None and engine_client not in self.writes:
             queue = create_write_queue(self.kernel, setting)
             self.writes[engine_client] = queue
-            self.markers[engine_client] = BucketMarkers(engine_client)
+            markers = self.markers[engine_client] = BucketMarkers(engine_client)
+            self.fences[engine_client] = MoveFences(self.kernel, markers.has_fence)
 
     def _client_for_url(self, setting: str, url: str) -> EngineClient | None:
         if url == "cluster":
@@ -256,6 +260,7 @@ class EngineBucket[T](Bucket[T]):
         self._driver = engines.driver
         self._engine_client = engine_client
         self._markers = engines.markers[engine_client]
+        self._fences = engines.fences[engine_client]
         self._engines = engines
         self._store = store
         self.marker_of_move: bytes | None = None
@@ -286,20 +291,42 @@ class EngineBucket[T](Bucket[T]):
         self, path: DataPath | None, operation: str, request: EngineRequest, wait: float
     ) -> list[Any]:
         with self._span(operation):
-            results = await self._run_where_recorded(path, request, wait)
-            if self._store is not None and isinstance(request, EngineWrite):
-                self._store.declared.confirm_write(self.name, self._end_of_move)
+            results = await self._run_unless_moved(path, request, wait)
             if operation in ("put_many", "delete_many"):
                 return results  # These report each key's error separately.
             return _checked(results)
 
-    async def _run_where_recorded(
+    async def _run_unless_moved(
         self, path: DataPath | None, request: EngineRequest, wait: float
     ) -> list[BackendResult]:
-        """Run a request, unless the bucket is durable and this server doesn't have its data."""
+        """Run a request, and raise instead of returning results that a move has made void."""
         store = self._store
         if store is None:
             return await self._run_with_marker(path, request, self.marker_of_move, wait)
+        is_write = isinstance(request, EngineWrite)
+        deadline = self._clock.now() + wait
+
+        # The first look only keeps a write out of a closed source. The second is what counts.
+        if is_write and self._must_look(store):
+            await in_node(self._fences.require_open(self.name, wait, has_written=False))
+            wait = self._time_left(deadline)
+        results = await self._run_where_recorded(store, path, request, wait)
+        if self._must_look(store) and not all(map(has_failed, results or [None])):
+            wait = self._time_left(deadline)
+            await in_node(self._fences.require_open(self.name, wait, has_written=is_write))
+        store.declared.confirm(self.name, self._end_of_move, has_written=is_write)
+        return results
+
+    def _must_look(self, store: DurableStore) -> bool:
+        # A durable bucket's marker tells every operation of a move.
+        return self._fences.must_look(self.name) and not (
+            self._is_recorded() and self.name in store.declared.markers
+        )
+
+    async def _run_where_recorded(
+        self, store: DurableStore, path: DataPath | None, request: EngineRequest, wait: float
+    ) -> list[BackendResult]:
+        """Run a request, unless the bucket is durable and this server doesn't have its data."""
         is_known, marker = self._known_marker(store)
         if is_known:
             return await self._run_with_marker(path, request, marker, wait)
@@ -520,7 +547,7 @@ class EngineBucket[T](Bucket[T]):
             for polls in count():
                 await self._sleep(WATCH_BACKOFF.delay(polls))
                 self._check("kv.read")
-                (entry,) = _checked(await self._run_where_recorded(None, request, self._timeout))
+                (entry,) = _checked(await self._run_unless_moved(None, request, self._timeout))
                 if _live_version(entry) != _live_version(known):
                     break
         return b""

@@ -420,7 +420,7 @@ class EngineClient:
                     self._lost_witnesses.pop(marker.bucket, None)
 
         for index, problem in enumerate(problems):
-            if problem is None or _is_definite(results[index]):
+            if problem is None or has_failed(results[index]):
                 continue
             results[index] = problem
             if isinstance(request, EngineWrite):
@@ -561,7 +561,7 @@ def _problem_of(marker: BucketMarker, found: BackendResult) -> MicroosError:
     return found if isinstance(found, MicroosError) else missing_marker_error(marker.bucket)
 
 
-def _is_definite(result: BackendResult) -> bool:
+def has_failed(result: BackendResult) -> bool:
     """Return whether a result is an error that says nothing about the stored data."""
     return isinstance(result, MicroosError) and not isinstance(result, ConflictError)
 

@@ -6,7 +6,8 @@ has a marker among those keys, which a dump or a replica takes along. The cluste
 marker's version (`DurableNames`), which is never reused, and every operation on the bucket requires
 that version in its own round trip (`client.py`).
 
-An in-memory bucket only has a marker while it is being moved, so a cache may restart empty.
+An in-memory bucket only has a marker while it is being moved, so a cache may restart empty. It
+has a fence instead while it is closed here (`kv/_move_fence.py`).
 """
 
 from collections.abc import Mapping
@@ -24,6 +25,7 @@ from microos.kv._engines.client import (
     EngineWitnesses,
     EngineWrite,
 )
+from microos.kv._move_fence import FENCES_BUCKET
 from microos.ring.entry import NO_VERSION, value_of, version_of
 
 DISCARDED = NO_VERSION
@@ -124,6 +126,14 @@ class BucketMarkers:
 
     async def remove(self, bucket: str, wait: float) -> None:
         await self._write(_write_of(bucket, None, None), wait)
+
+    async def has_fence(self, bucket: str, wait: float) -> bool:
+        read = EngineRead(FENCES_BUCKET, False, (bucket.encode(),), subject=bucket)
+        return await self._run(bucket, read, wait) is not None
+
+    async def set_fence(self, bucket: str, wait: float, *, is_closed: bool) -> None:
+        request = _write_of(bucket, encode(True) if is_closed else None, None)
+        await self._write(replace(request, bucket=FENCES_BUCKET), wait)
 
     async def _write(self, request: EngineWrite, wait: float) -> bytes:
         version = await self._run(request.subject, request, wait)

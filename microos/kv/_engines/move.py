@@ -17,9 +17,9 @@ the location is an engine, and on the engine if it is the cluster but a marker i
 
 An in-memory bucket refuses to answer too, at both ends for as long as a marker is recorded, and at
 the source from then on (`DurableNames.moved`). But its writes don't pass through the log. So
-nothing is copied until every live node has heard of the move, and a node doesn't acknowledge a
-write during which it has heard of one. Such a write may still land, so the bucket moves in rounds,
-until one finds no key:
+nothing is copied until every node has heard of the move, or would find its fence
+(`kv/_move_fence.py`), and a node doesn't acknowledge a write during which it has done either. Such
+a write may still land, so the bucket moves in rounds, until one finds no key:
 
     note and copy every key ─▶ for each batch: release ─▶ seal ─▶ delete the source's keys
 
@@ -45,6 +45,7 @@ from microos._base.failures.exceptions import MultiStepChange
 from microos._base.types import Version
 from microos.errors import (
     ConflictError,
+    LimitError,
     MicroosError,
     RejectedError,
     UnavailableError,
@@ -58,6 +59,7 @@ from microos.kv._engines.backend import missing_marker_error
 from microos.kv._engines.bucket import EngineBucket
 from microos.kv._engines.markers import DISCARDED
 from microos.kv._engines.move_notes import CopyNote, CopyNotes
+from microos.kv._engines.primaries import LOG_WAIT
 from microos.ring.entry import (
     VERSION_SIZE,
     expiry_of,
@@ -89,6 +91,7 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
             await store.record_marker(
                 name, None, DISCARDED, deadline(wait), recorded, is_on_engine=False
             )
+            await _open_only(buckets, name, to_engine, wait)
         else:
             raise RejectedError(
                 f"bucket {name!r} isn't durable, and has never been moved; check its name"
@@ -122,6 +125,21 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
         await store.record_marker(name, None, None, deadline(wait), is_on_engine=True)
         await markers.remove(name, wait)
     await source.delete_many(await source.list_keys(b"", timeout=wait), timeout=wait)
+    await _open_only(buckets, name, to_engine, wait)
+
+
+async def _open_only(buckets: Buckets, name: str, to_engine: bool, wait: float) -> None:
+    """Remove the fence at a bucket's destination, and make sure that its source has one."""
+    if not to_engine:
+        await buckets.ring_fences.delete(name, timeout=wait)
+        # A move has set it long ago. This is for discarded keys, whose engine may be gone.
+        with suppress(MicroosError):
+            await buckets.markers_of(name).set_fence(name, min(wait, LOG_WAIT), is_closed=True)
+        return
+    await buckets.markers_of(name).set_fence(name, wait, is_closed=False)
+    if name in buckets.durable.declared.moved:
+        with suppress(LimitError):  # Other buckets have filled the ring again.
+            await buckets.ring_fences.put(name, True, timeout=wait)
 
 
 def _no_keys_error(name: str) -> RejectedError:
@@ -241,10 +259,6 @@ class BucketMove:
         deadline = self._buckets.driver.deadline_after
         is_durable = await store.current_location(name, deadline(wait)) is not None
 
-        # Only a courtesy: if a node is away, we would rather fail while the bucket is still open.
-        if not is_durable:
-            await self._inform_all_nodes()
-
         replaced = self._declared.markers.get(name)
         await self._find_marker()
         marker = await self._markers.add(
@@ -255,12 +269,12 @@ class BucketMove:
         if not is_durable:
             await self._find_marker()  # A new marker must not take the place of a lost one.
             await store.record_marker(name, None, marker, deadline(wait), replaced)
-            await self._inform_all_nodes()
+            await self._fence_both_ends()
         else:
             await store.relocate(name, self._both_ends, wait, recorded)
             await store.seal(name, True, wait)
             if not self._to_engine and not self._had_marker:
-                await self._inform_all_nodes()
+                await self._fence_both_ends()
             if marker == recorded and not self._to_engine:
                 marker = await self._markers.seal(name, marker, wait)
         # This catches a loss before `add`, and a move that has begun on another server.
@@ -268,14 +282,13 @@ class BucketMove:
             raise missing_marker_error(name)
         self._require_marker(marker)
 
-    async def _inform_all_nodes(self) -> None:
-        if missing := await self._buckets.durable.inform_all_nodes(self._wait):
-            raise UnavailableError(
-                f"bucket {self._name!r} can't be moved while a node that doesn't respond may "
-                f"still write to it ({', '.join(missing)}); stop or repair that node, and run "
-                "the move again",
-                reason="connection_lost",
-            )
+    async def _fence_both_ends(self) -> None:
+        """Stop the nodes that haven't heard of the move, where no marker does."""
+        await self._markers.set_fence(self._name, self._wait, is_closed=True)
+        if not self._is_durable:
+            with suppress(LimitError):  # A full ring may be the reason for the move.
+                await self._buckets.ring_fences.put(self._name, True, timeout=self._wait)
+        await self._buckets.outwait_other_nodes()
 
     def _require_marker(self, marker: bytes) -> None:
         self._marker = self._external.marker_of_move = self._notes.marker = marker
@@ -366,6 +379,10 @@ class BucketMove:
             deadline = self._buckets.driver.deadline_after(wait)
             await store.record_marker(name, None, None, deadline, is_on_engine=self._to_engine)
             await self._markers.remove(name, wait)
+        # Repeating a move that was interrupted right here only does this.
+        if self._to_engine or self._declared.moved.get(name) is False:
+            with self._change:
+                await _open_only(self._buckets, name, self._to_engine, wait)
 
     async def _open_destination(self, marker: bytes) -> None:
         """Make the destination a durable bucket's location, and then empty the source."""

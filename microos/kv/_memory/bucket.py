@@ -10,7 +10,7 @@ from typing import Any, cast
 from microos._base import limits
 from microos._base.security.authorizer import Authorizer
 from microos._base.types import Version
-from microos._kernel.execution.handle import Executor, checkpoint, in_caller, run_inline
+from microos._kernel.execution.handle import Executor, checkpoint, in_caller, in_node, run_inline
 from microos.errors import MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import Bucket, BucketOptions, is_guarded, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
@@ -19,6 +19,7 @@ from microos.kv._durable.state_machine import DurableNames
 from microos.kv._memory.coordinator import BeginOperation, StoreCoordinator
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.update import RingUpdateTarget
+from microos.kv._move_fence import MoveFences
 from microos.ring.core import StoreCore
 from microos.ring.entry import CELERY_RESULTS, EVICTABLE, HEADER_SIZE, SEPARATOR, name_of, ttl_to_ms
 from microos.ring.get import UNDECIDED
@@ -41,6 +42,7 @@ class RingBucket[T](Bucket[T]):
         access: Authorizer,
         durable: DurableNames,
         near_cache: NearCache,
+        fences: MoveFences,
         *,
         evict: bool,
     ) -> None:
@@ -49,6 +51,7 @@ class RingBucket[T](Bucket[T]):
         self._access = access
         self._durable = durable
         self._cache = near_cache
+        self._fences = fences
         self._flags = EVICTABLE if evict or self.name == CELERY_RESULTS else 0
         self._is_guarded = is_guarded(self.name)
         self._seed = seed_of(self.name)
@@ -69,9 +72,19 @@ class RingBucket[T](Bucket[T]):
     def _is_affected_by_move(self) -> bool:
         return self.name in self._durable.markers or self.name in self._durable.moved
 
-    def _confirm_write(self) -> None:
+    async def _confirm(
+        self, deadline: float, *, has_written: bool, consistency_one: bool = False
+    ) -> None:
+        """Raise if a move has made the result of an operation void."""
+        # Level `one` has to work on a node that is cut off from all others, so it can't look.
+        if not consistency_one and self._must_look():
+            wait = max(0.0, deadline - self._clock.now())
+            await in_node(self._fences.require_open(self.name, wait, has_written=has_written))
         if self._is_affected_by_move():
-            self._durable.confirm_write(self.name, is_on_engine=False)
+            self._durable.confirm(self.name, is_on_engine=False, has_written=has_written)
+
+    def _must_look(self) -> bool:
+        return self._fences.must_look(self.name)
 
     def _invalidate(self, keys: Iterable[bytes]) -> None:
         """Drop keys from the near cache. Every write must call this, whatever its outcome."""
@@ -101,6 +114,7 @@ class RingBucket[T](Bucket[T]):
             consistency_one=consistency_one,
             is_get=True,
         )
+        await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
         assert entry is None or isinstance(entry, bytes)
         return entry
 
@@ -164,6 +178,7 @@ class RingBucket[T](Bucket[T]):
         for result in results:
             if isinstance(result, MicroosError):
                 raise result
+        await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
         return results
 
     def _read_starter(self, key: bytes, consistency_one: bool, deadline: float) -> BeginOperation:
@@ -208,7 +223,7 @@ class RingBucket[T](Bucket[T]):
             )
         finally:
             self._invalidate((key,))  # Even a failed or cancelled write may have taken effect.
-        self._confirm_write()
+        await self._confirm(deadline, has_written=True, consistency_one=consistency_one)
         assert isinstance(new_version, int)
         return Version(new_version)
 
@@ -241,7 +256,7 @@ class RingBucket[T](Bucket[T]):
                     size,
                     consistency_one=consistency_one,
                 )
-                self._confirm_write()
+                await self._confirm(deadline, has_written=True, consistency_one=consistency_one)
                 results += outcomes
                 self._writes.report_progress(size)
             except MicroosError as error:
@@ -332,7 +347,7 @@ class RingBucket[T](Bucket[T]):
             await driver.run_on_path(update_on_path, needs_loop=needs_loop)
         finally:
             self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
-        self._confirm_write()
+        await self._confirm(deadline, has_written=True)
 
     @in_caller
     async def _increment(
@@ -373,7 +388,7 @@ class RingBucket[T](Bucket[T]):
             ) from error
         finally:
             self._invalidate((encoded_key,))
-        self._confirm_write()
+        await self._confirm(deadline, has_written=True)
         assert isinstance(counter, CounterValue)
         return counter.value
 
@@ -388,6 +403,7 @@ class RingBucket[T](Bucket[T]):
             return core.scan(name_prefix, after_name, deadline=deadline, now=now)
 
         page = await self._driver.run(f"scan {self.name}", begin, deadline)
+        await self._confirm(deadline, has_written=False)
         assert isinstance(page, ScanPage)
         keys = [name.removeprefix(self._prefix) for name in page.names]
         return ScanPage(keys, page.is_last)
@@ -406,12 +422,18 @@ class MovingBucket[T](RingBucket[T]):
     def _is_affected_by_move(self) -> bool:
         return False
 
+    def _must_look(self) -> bool:
+        return False
+
 
 class InternalBucket[T](RingBucket[T]):
     """One of the platform's own buckets. The feature that uses it authorizes its callers."""
 
     def _check(self, operation: str) -> None:
         pass
+
+    def _must_look(self) -> bool:
+        return False
 
     def _kind(self, operations: str) -> None:
         """Exempt the platform's writes from being refused."""

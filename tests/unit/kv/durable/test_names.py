@@ -2,7 +2,7 @@
 
 import pytest
 
-from microos.errors import LimitError, RejectedError, UnavailableError
+from microos.errors import LimitError, RejectedError, UnavailableError, UncertainError
 from microos.kv._buckets import Buckets
 from microos.kv._durable.state_machine import (
     DurableNames,
@@ -108,37 +108,34 @@ def test_a_move_s_record_and_seal_outlast_the_leader() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("silent", [False, True], ids=["killed", "unplugged"])
-def test_a_move_reaches_every_node_and_outwaits_a_worker_that_has_died(silent: bool) -> None:
+@pytest.mark.parametrize("number", [3, 4], ids=["member", "client"])
+@pytest.mark.parametrize("fault", ["none", "pause", "partition"])
+def test_no_node_uses_the_source_of_a_move_even_if_it_was_away(fault: str, number: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
-        await start_client(cluster, 3)
-        cluster.deny_inbound(4)
         await start_client(cluster, 4)
-        await start_client(cluster, 5)
-        await cluster.sleep(2.0)
-        store = cluster[0].kv._buckets.durable
+        await cluster.sleep(30.0)
+        buckets = cluster[0].kv._buckets
+        bucket = cluster[number].kv.bucket("stock", int)
+        await bucket.put("book", 1)
 
-        cluster.crash(5, silent=silent)
-        deadline = cluster[0]._kernel.runtime.clock.now() + 5.0
-        await store.record_marker("stock", None, None, deadline, is_on_engine=True)
+        async def move() -> None:
+            await cluster.sleep(20.0)
+            deadline = buckets.driver.deadline_after(5.0)
+            await buckets.durable.record_marker("stock", None, None, deadline, is_on_engine=True)
+            await buckets.ring_fences.put("stock", True)
+            await buckets.outwait_other_nodes()
 
-        assert await store.inform_all_nodes(10.0) == ()
-        for number in range(5):
-            with pytest.raises(UnavailableError, match="has been moved"):
-                await cluster[number].kv.bucket("stock", int).put("book", 1)
+        if fault == "pause":
+            cluster.pause(number, 40.0)
+        elif fault == "partition":
+            cluster.partition([number], [each for each in range(5) if each != number])
+        await move()
+        cluster.heal()
 
-    run_cluster(scenario, 6, first=3)
+        for _ in range(20):
+            with pytest.raises((UnavailableError, UncertainError)):
+                await bucket.delete("book")
+            await cluster.sleep(0.05)
 
-
-@pytest.mark.slow
-def test_a_move_names_a_live_node_that_cannot_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def fail(*, timeout: float) -> None:
-        raise UnavailableError("the log doesn't reach this node")
-
-    async def scenario(cluster: Cluster) -> None:
-        await cluster.ready()
-        monkeypatch.setattr(cluster[2]._kernel.log, "barrier", fail)
-        assert await cluster[0].kv._buckets.durable.inform_all_nodes(2.0) == (cluster[2].name,)
-
-    run_cluster(scenario, 3)
+    run_cluster(scenario, 5, first=4)

@@ -16,12 +16,18 @@ from tests.support.app import PATIENCE, SETTINGS
 
 STOCK = {"book": 40, "lamp": 7, "pen": 99}
 
+OPEN_NODES: list[microos.Node] = []
+
 
 @asynccontextmanager
 async def opened(kv: dict[str, Any], **settings: Any) -> AsyncIterator[microos.Node]:
     async with microos.open(settings=SETTINGS.replace(kv=kv, **settings)) as node:
         await node.wait_ready(PATIENCE)
-        yield node
+        OPEN_NODES.append(node)
+        try:
+            yield node
+        finally:
+            OPEN_NODES.remove(node)
 
 
 async def admin(node: microos.Node, name: str, **arguments: Any) -> Any:

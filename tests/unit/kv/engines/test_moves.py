@@ -336,33 +336,65 @@ async def test_the_source_of_an_in_memory_bucket_stays_closed_until_it_is_moved_
         assert await ends[destination].list_keys() == []
 
 
-@pytest.mark.parametrize(
-    ("destination", "durable"), [("engine", False), ("cluster", False), ("cluster", True)]
-)
-async def test_nothing_is_moved_while_a_node_has_not_heard_of_the_move(
-    destination: str, durable: bool, redis_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def fail_to_catch_up(*, timeout: float) -> None:
-        if "stock" in node.kv._buckets.durable.declared.markers:
-            raise UnavailableError("the log doesn't reach this node")
+def cut_off(node: microos.Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a node from hearing of moves, and make it distrust its log."""
+    log = node._kernel.log
+    is_stale = type(log).is_stale.fget  # type: ignore[attr-defined]
+    monkeypatch.setattr(type(log), "is_stale", property(lambda each: each is log or is_stale(each)))
+    for change in ("_set_marker", "_set_moved"):
+        monkeypatch.setattr(node.kv._buckets.durable.declared, change, lambda *_: None)
+    monkeypatch.setattr("microos.kv._move_fence.LOOK_AGE_MAX", 0.0)
 
-    engine = {"backend": private(redis_url)}
+
+@pytest.mark.parametrize("progress", ["begun", "finished", "discarded"])
+@pytest.mark.parametrize("engine", ["redis_url", "memcached_url", "postgresql"])
+async def test_a_node_that_has_missed_a_move_does_not_use_the_engine(
+    engine: str,
+    progress: str,
+    redis_url: str,
+    memcached_url: str,
+    postgresql: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    url = {"redis_url": redis_url, "memcached_url": memcached_url, "postgresql": postgresql}[engine]
+    backend = {"backend": private(url)}
+    async with opened(backend) as node, opened(backend, seeds=[node.address]) as stale:
+        cut_off(stale, monkeypatch)
+        await unaware(node, "cluster").put_many(STOCK)
+        await admin(node, "kv.move", bucket="stock", destination="engine")
+        assert await stock(stale, False).get_many(STOCK) == STOCK
+
+        if progress == "begun":
+            await begun(node, "cluster")
+        else:
+            discard = progress == "discarded"
+            await admin(node, "kv.move", bucket="stock", destination="cluster", discard=discard)
+        await assert_refuses(stock(stale, False), "out of touch")
+
+        await admin(node, "kv.move", bucket="stock", destination="engine", overwrite=True)
+        assert await stock(stale, False).incr("mug") == 1
+
+
+async def test_a_node_that_has_missed_a_move_does_not_use_the_ring(
+    redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with (
-        opened(engine) as node,
-        opened({} if destination == "engine" else engine, seeds=[node.address]) as writer,
+        opened({"backend": private(redis_url)}) as node,
+        opened({}, seeds=[node.address]) as stale,
     ):
-        await stock(writer, False).put_many(STOCK)
-        arguments = {"bucket": "stock", "destination": destination, "durable": durable}
-        with monkeypatch.context() as patch:
-            patch.setattr(writer._kernel.log, "barrier", fail_to_catch_up)
-            patch.setattr("microos.kv._durable.store.CATCH_UP_PATIENCE", 0.0)
-            with pytest.raises(UncertainError, match="may still write"):
-                await admin(node, "kv.move", **arguments)
-        source, _ = node.kv._buckets.ends_of_move("stock", destination == "engine", False)
-        await source.delete("book")
-        await admin(node, "kv.move", **arguments)
-        moved = node.kv._buckets.ends_of_move("stock", destination == "engine", False)[1]
-        assert await moved.list_keys() == ["lamp", "pen"]
+        cut_off(stale, monkeypatch)
+        bucket = stock(stale, False)
+        await bucket.put_many(STOCK)
+        await admin(node, "kv.move", bucket="stock", destination="engine")
+        for read in (bucket.get("book"), bucket.get_many(STOCK), bucket.list_keys()):
+            with pytest.raises(UnavailableError, match="out of touch"):
+                await read
+        for write in (bucket.delete("book"), bucket.delete_many(STOCK), bucket.incr("mug")):
+            with pytest.raises(UncertainError, match="out of touch"):
+                await write
+
+        await admin(node, "kv.move", bucket="stock", destination="cluster")
+        assert await bucket.get_many(STOCK) == STOCK
 
 
 @both_directions
