@@ -12,6 +12,9 @@ order as paid. A new record continues an old one of its class by the first of th
 3. It is in the same list or set, and `_pair_items` recognizes it. Its position proves nothing,
    because removing one item shifts the others.
 
+Any other record is new, or else a copy that we can't recognize. If that makes a difference, because
+its possible original has unknown fields and is gone, we reject the update.
+
 Threads: any.
 """
 
@@ -23,10 +26,11 @@ from functools import cached_property
 from typing import Any
 from uuid import UUID
 
-from microos._base.values.shapes import RecordField, Shape
-from microos._base.values.skeleton import entries_of, items_of
-from microos._base.values.tags import NESTED, UNSET, is_tag
+from microos._base.values.shapes import RecordField, Shape, members_of
+from microos._base.values.skeleton import entries_of, exceeds, items_of, skeleton_of
+from microos._base.values.tags import NESTED, PREFIX, UNSET, is_tag
 from microos._base.values.writer import is_instance, member_for
+from microos.errors import RejectedError
 
 
 class _Part:
@@ -47,6 +51,8 @@ class _Part:
         self.children: dict[Hashable, _Part] = {}
         self.unknown: dict[Any, Any] = {}
         """The stored fields that the type doesn't know, by key or position."""
+        self.is_untraced = False
+        """Whether it was decoded from one of several stored items, which have unknown fields."""
         self.id: str | None = None
         """The record's field `id`, if it has one that isn't None."""
         self.names: list[str] = []
@@ -55,12 +61,24 @@ class _Part:
     @cached_property
     def text(self) -> str:
         """The known content. Unlike `==`, `repr` tells 1 from True, and equates two NaNs."""
-        return repr(self.plain)
+        return repr(_with_sorted_sets(self.plain, [self.shape]))
 
     def walk(self) -> Iterator[_Part]:
         yield self
         for child in self.children.values():
             yield from child.walk()
+
+    def outer_records(self) -> Iterator[_Part]:
+        """Yield this record, or the records in this collection that no other record contains."""
+        if self.shape.kind == "record":
+            yield self
+        else:
+            for child in self.children.values():
+                yield from child.outer_records()
+
+    def likeness(self) -> Hashable:
+        """Return what a copy of this record would probably have in common with it."""
+        return self.shape.cls, self.id or tuple(self.names) or self.text
 
 
 class UnknownFields:
@@ -78,7 +96,7 @@ class UnknownFields:
         self._records = [part for part in parts if part.shape.kind == "record"]
 
     def __bool__(self) -> bool:
-        return any(record.unknown for record in self._records)
+        return any(record.unknown or record.is_untraced for record in self._records)
 
     def drop_those_that_are_read(self, reads_the_same: Callable[[], bool]) -> None:
         """Leave out the keys that no field declares, but that the type has read all the same.
@@ -105,6 +123,9 @@ class UnknownFields:
 
         Args:
             reads_the_same: Returns whether `plain` is still decoded as `value`.
+
+        Raises:
+            RejectedError: If we can't tell which record some of the fields belong to.
         """
         root = _part(value, self._shape, plain, None)
         if root is None:
@@ -121,6 +142,13 @@ class UnknownFields:
         for new in root.walk():  # Parents come first.
             if new in origins:
                 _pair_children(origins[new], new, origins, taken)
+        if doubtful := next(_doubtful_records(origins), None):
+            raise RejectedError(
+                f"nothing was updated: a stored {doubtful.shape.cls.__name__} has fields that this "
+                "release doesn't declare, and it is unclear which item of the new value should "
+                "keep them; modify the item in place instead of copying it (except in a table), "
+                "give it a field `id`, or remove and add items in separate updates"
+            )
 
         additions: defaultdict[tuple[Shape, Any], list[tuple[_Part, _Part]]] = defaultdict(list)
         for new, old in origins.items():
@@ -171,6 +199,7 @@ def _part(value: Any, declared: Shape, plain: Any, stored: Any) -> _Part | None:
 
     part = _Part(value, shape, plain, stored)
     children: Iterable[tuple[Hashable, Any, Shape, Any, Any]] = ()
+    unmatched: list[Any] = []
     if shape.kind == "record":
         layout = list if shape.is_array_like else dict
         if type(plain) is not layout or is_tag(plain) or not is_instance(value, shape):
@@ -189,11 +218,20 @@ def _part(value: Any, declared: Shape, plain: Any, stored: Any) -> _Part | None:
         else:
             shapes = shape.parts * len(items)
             sources = _sources(items, items_of(stored), is_ordered=isinstance(value, Sequence))
+            if None in sources:
+                matched = set(map(id, sources))
+                unmatched = [each for each in items_of(stored) if id(each) not in matched]
         children = zip(range(len(items)), value, shapes, items, sources, strict=False)
 
     for key, *arguments in children:
         if child := _part(*arguments):
             part.children[key] = child
+    # Items that only differ in unknown fields become one in a set, and a validator may change items
+    # beyond recognition.
+    if unmatched and any(exceeds(each, skeleton_of(shape.parts[0])) for each in unmatched):
+        for child in part.children.values():
+            for record in child.outer_records() if child.stored is None else ():
+                record.is_untraced = True
     if shape.fields_with_serializers:
         _distrust_sets(part)
     return part
@@ -239,6 +277,35 @@ def _read_record(part: _Part) -> list[tuple[Hashable, Any, Shape, Any, Any]]:
         if is_name or name.endswith("_id"):
             part.names.append(repr((key, known[key])))
     return fields
+
+
+def _with_sorted_sets(plain: Any, declared: Iterable[Shape]) -> Any:
+    """Return plain data in a form that is the same for a copy, whose sets may be in any order."""
+    if type(plain) not in NESTED:
+        return plain
+    shapes = [member for shape in declared for member in members_of(shape)]
+    for shape in shapes:
+        if shape.is_root_model:
+            shapes += members_of(shape.fields["root"].shape)
+
+    def shapes_at(key: Any) -> Iterator[Shape]:
+        for shape in shapes:
+            if shape.kind in ("list", "dict"):
+                yield shape.parts[-1]
+            elif shape.kind == "tuple" and type(key) is int:
+                yield from shape.parts[key : key + 1]
+            elif field := shape.fields_by_any_key.get(key):
+                yield field.shape
+
+    tags = list(plain) if is_tag(plain) else []
+    if items := items_of(plain):
+        items = [_with_sorted_sets(item, shapes_at(index)) for index, item in enumerate(items)]
+        is_set = any(shape.cls in (set, frozenset) for shape in shapes)
+        if tags:
+            is_set = tags[0] in (PREFIX + "set", PREFIX + "frozenset")
+        return tags, sorted(items, key=repr) if is_set else items
+    entries = entries_of(plain) if tags else _fields_of(plain)
+    return {key: _with_sorted_sets(item, shapes_at(key)) for key, item in entries.items()} or plain
 
 
 def _fields_of(plain: Any) -> dict[Any, Any]:
@@ -350,6 +417,33 @@ def _pair_items(
     # What remains is either an edited copy, such as a cart's line with another quantity, or a new
     # item. A copy has the same names and predecessor, whereas a new one is usually appended.
     pair(lambda item: None if item.id else tuple(_names_in(item)), is_anchored=is_ordered)
+
+
+def _doubtful_records(origins: dict[_Part, _Part]) -> Iterator[_Part]:
+    """Yield the records that may have lost unknown fields, although nobody has removed them."""
+    paired = {*origins, *origins.values()}
+    yield from (old for old in origins.values() if old.is_untraced)
+
+    def unpaired(parent: _Part) -> list[_Part]:
+        children = [each for each in parent.children.values() if each not in paired]
+        return [each for child in children for each in child.outer_records() if each not in paired]
+
+    def has_lost_fields(old: _Part) -> bool:
+        return any(each.unknown or each.is_untraced for each in old.walk() if each not in paired)
+
+    vanished: set[Hashable] = set()
+    appeared: list[_Part] = []
+    for new, old in origins.items():
+        gone = list(filter(has_lost_fields, unpaired(old)))
+        added = unpaired(new)
+        # In a list or a set, any item without an ID could be an edited copy.
+        if new.shape.kind == "list":
+            classes = {each.shape.cls for each in gone}
+            yield from (each for each in added if each.id is None and each.shape.cls in classes)
+        vanished.update(each.likeness() for each in gone)
+        appeared += added
+    # Elsewhere, a record has a key or a field of its own, so we only suspect one that looks moved.
+    yield from (each for each in appeared if each.likeness() in vanished)
 
 
 def _names_in(part: _Part) -> list[str]:

@@ -16,6 +16,7 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Field, RootModel
 from microos._base.values import codec_of
 from microos._base.values.skeleton import exceeds
 from microos._base.values.writer import Format
+from microos.errors import RejectedError
 from tests.unit.base.values.supported import SUPPORTED, Box, described
 
 FORMATS: list[Format] = ["msgpack", "json", "document"]
@@ -160,17 +161,10 @@ LIST_CHANGES: dict[str, tuple[list[NewLine], Callable[[list[Line]], list[Line]],
     "prepend": ([A], lambda it: [Line("z"), *it], [NewLine("z"), A]),
     "remove": ([A, B, C], lambda it: it[1:], [B, C]),
     "reverse": ([A, B, C], lambda it: it[::-1], [C, B, A]),
-    "replace": ([A, B], lambda it: [Line("z"), it[1]], [NewLine("z"), B]),
     "edit": ([A, B], lambda it: [it[0], replace(it[1], count=2)], [A, replace(B, count=2)]),
     "edit and remove": ([A, B], lambda it: [replace(it[1], count=2)], [replace(B, count=2)]),
-    "window": ([A, B], lambda it: [it[1], Line("a", 5)], [B, NewLine("a", 5)]),
     "duplicates stay": ([A, DUPLICATE], lambda it: [*it, Line("a")], [A, DUPLICATE, NewLine("a")]),
     "duplicate removed": ([A, B, DUPLICATE], lambda it: it[1:], [B, DUPLICATE]),
-    "two candidates": (
-        [A],
-        lambda _: [Line("a", 2), Line("a", 3)],
-        [NewLine("a", 2), NewLine("a", 3)],
-    ),
 }
 
 
@@ -183,8 +177,47 @@ def test_unknown_fields_stay_with_their_item(name: str, format: Format) -> None:
 
 def test_only_identity_tells_which_of_two_equal_items_remains() -> None:
     assert updated(list[NewLine], [A, DUPLICATE], list[Line], lambda it: it[1:]) == [DUPLICATE]
-    copied = updated(list[NewLine], [A, DUPLICATE], list[Line], lambda it: it[1:], "json")
-    assert copied == [NewLine("a")]
+    with pytest.raises(RejectedError):
+        updated(list[NewLine], [A, DUPLICATE], list[Line], lambda it: it[1:], "json")
+
+
+@dataclass(frozen=True)
+class Parcel:
+    line: Line
+
+
+STORED = {"sku": "a", "count": 1, "gift": "ann"}
+OTHER = {"sku": "b", "count": 1}
+
+UNCLEAR_CHANGES: dict[str, tuple[Any, Any, Callable[[Any], Any]]] = {
+    "renamed copy": (list[Line], [STORED, OTHER], lambda it: [replace(it[0], sku="z"), it[1]]),
+    "reordered copy": (list[Line], [STORED, OTHER], lambda it: [it[1], Line("a", 5)]),
+    "two candidates": (list[Line], [STORED], lambda _: [Line("a", 2), Line("a", 3)]),
+    "in a set": (set[Line], [STORED], lambda _: {Line("z")}),
+    "in an item": (list[Parcel], [{"line": STORED}], lambda _: [Parcel(Line("z"))]),
+    "in a pair": (list[tuple[int, Line]], [[1, STORED]], lambda _: [(1, Line("z"))]),
+    "other key": (dict[str, Line], {"x": STORED}, lambda _: {"y": Line("a", 2)}),
+    "other list": (
+        dict[str, list[Line]],
+        {"cart": [STORED], "saved": []},
+        lambda _: {"cart": [], "saved": [Line("a")]},
+    ),
+    "merged by a set": (set[Line], [STORED, STORED | {"gift": "tom"}], lambda it: it),
+}
+
+
+@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize("name", UNCLEAR_CHANGES)
+def test_an_update_that_may_lose_unknown_fields_is_rejected(name: str, format: Format) -> None:
+    hint, stored, change = UNCLEAR_CHANGES[name]
+    with pytest.raises(RejectedError, match="nothing was updated"):
+        updated(Any, stored, hint, change, format)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_an_item_without_unknown_fields_can_be_replaced(format: Format) -> None:
+    result = updated(Any, [STORED, OTHER], list[Line], lambda it: [it[0], Line("z")], format)
+    assert result == [STORED, {"sku": "z", "count": 1}]
 
 
 @pytest.mark.parametrize("format", FORMATS)
@@ -194,14 +227,25 @@ def test_the_members_of_a_set_keep_their_fields(format: Format) -> None:
     assert result == stored - {NewLine("3", 1, "for 3")}
 
 
+def test_a_copy_is_recognized_although_its_set_is_in_another_order() -> None:
+    @dataclass
+    class Shelf:
+        sizes: set[int]
+
+    stored = [{"sizes": [0, 8], "color": "red"}]  # These collide, so the first one in comes first.
+    sizes = [8, 0]
+    (shelf,) = updated(Any, stored, list[Shelf], lambda _: [Shelf(set(sizes))])
+    assert shelf == {"sizes": [8, 0], "color": "red"}
+
+
 @pytest.mark.parametrize("format", FORMATS)
 def test_a_removed_key_stays_removed_and_a_new_one_inherits_nothing(format: Format) -> None:
     def change(lines: dict[str, Line]) -> dict[str, Line]:
-        return {"z": Line("a"), "c": Line("c", 2), "b": lines["b"]}
+        return {"z": Line("z"), "c": Line("c", 2), "b": lines["b"]}
 
     stored = {"a": A, "b": B, "c": C}
     result = updated(dict[str, NewLine], stored, dict[str, Line], change, format)
-    assert list(result.items()) == [("z", NewLine("a")), ("c", replace(C, count=2)), ("b", B)]
+    assert list(result.items()) == [("z", NewLine("z")), ("c", replace(C, count=2)), ("b", B)]
 
 
 def test_an_object_takes_its_fields_wherever_it_moves() -> None:

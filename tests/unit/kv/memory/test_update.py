@@ -193,3 +193,25 @@ def check_linearizable(updates: list[Update], final: Ids) -> None:
         while ends and ends[0][0] < update.started:
             newest = max(newest, position.get(ends.pop(0)[1], -1))
         assert position[update.number] > newest
+
+
+def test_an_update_that_may_lose_a_newer_field_has_no_effect() -> None:
+    class Line(msgspec.Struct):
+        sku: str
+
+    class NewLine(Line):
+        gift: str = ""
+
+    async def scenario(cluster: Cluster) -> None:
+        await ready(cluster)
+        new = cluster[0].kv.bucket("carts", list[NewLine])
+        old = cluster[1].kv.bucket("carts", list[Line])
+        await new.put("ann", [NewLine("pen", "bob")])
+
+        with pytest.raises(RejectedError, match="in place"):
+            await old.update("ann", lambda _: [Line("ink")], initial=[])
+
+        await old.update("ann", lambda lines: [*lines, Line("ink")], initial=[])
+        assert await new.get("ann") == [NewLine("pen", "bob"), NewLine("ink")]
+
+    run_cluster(scenario, 2)
