@@ -83,7 +83,8 @@ class Promises:
 
     def promised(self, slot: int, name: bytes) -> bytes:
         """Return the ballot below which the key must not get a new entry."""
-        return max(self.open_ballot(slot, name), self.floor(slot))
+        floor = self._floors.get(slot, NO_VERSION)
+        return max(self.open_ballot(slot, name), floor) if slot in self.open else floor
 
     def is_in_doubt(self, slot: int, name: bytes, entry: bytes | None) -> bool:
         """Return whether the key's entry, or its absence, mustn't count as a vote in a read.

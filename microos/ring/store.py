@@ -217,8 +217,6 @@ class EntryStore:
 
     def has_room(self, slot: int, name: bytes, entry: bytes) -> bool:
         """Return whether there is memory for an entry. Writes that free memory always fit."""
-        if self.size + len(name) + len(entry) + OVERHEAD_MAX <= self.size_max:
-            return True  # Far from the limit, the exact cost doesn't matter.
         growth = cost_of(name, entry)
         stored = self._slots.get(slot, {}).get(name)
         if stored is not None:
@@ -236,8 +234,11 @@ class EntryStore:
         """Evict values if memory is short, and return whether the entry then fits."""
         if self._peeked:
             self.apply_peeks()
+        size_limit = self.size_max - self.size_max // TOMBSTONE_RESERVE
+        if self.size + len(name) + len(entry) + OVERHEAD_MAX <= size_limit:
+            return True  # Far from the limit, the exact cost doesn't matter.
         if self._evictable and not is_tombstone(entry):
-            size_limit = self.size_max - self.size_max // TOMBSTONE_RESERVE - cost_of(name, entry)
+            size_limit -= cost_of(name, entry)
             while self._evictable and self.size - self.tombstone_size > size_limit:
                 oldest, oldest_slot = self._least_recently_used()
                 self.apply(oldest_slot, oldest, to_tombstone(self._slots[oldest_slot][oldest]))
@@ -274,7 +275,7 @@ class EntryStore:
         # Most writes overwrite a value that can neither expire nor be evicted with another such
         # value, which affects neither the indexes nor the timers. XORing the old entry's hash into
         # the digest for a second time removes it.
-        if stored is not None and _is_plain(stored) and _is_plain(entry):
+        if stored is not None and _are_plain(stored, entry):
             entries[name] = entry
             self._digests[slot] ^= _entry_hash(name, stored) ^ _entry_hash(name, entry)
             if len(entry) != len(stored):
@@ -438,10 +439,11 @@ class EntryStore:
         assert expiring == len(self._expiries)
 
 
-def _is_plain(entry: bytes) -> bool:
-    """Return whether an entry is a value that can neither expire nor be evicted."""
-    flags = entry[FLAGS_OFFSET]
-    return not flags & (TOMBSTONE | EVICTABLE) and entry[VERSION_SIZE:FLAGS_OFFSET] == NO_EXPIRY
+def _are_plain(one: bytes, other: bytes) -> bool:
+    """Return whether both entries are values that can neither expire nor be evicted."""
+    if (one[FLAGS_OFFSET] | other[FLAGS_OFFSET]) & (TOMBSTONE | EVICTABLE):
+        return False
+    return one[VERSION_SIZE:FLAGS_OFFSET] == other[VERSION_SIZE:FLAGS_OFFSET] == NO_EXPIRY
 
 
 def _entry_hash(name: bytes, entry: bytes) -> int:

@@ -38,6 +38,7 @@ Threads: one at a time, like the `StoreCore` that runs it.
 
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -75,6 +76,11 @@ PEERS_MAX = 4096
 
 PEER_TTL = 600.0
 """Seconds of silence after which a sender is forgotten, because most such senders have exited."""
+
+_READ_RESULTS = frozenset({ReplicaResponse, CoordinateResponse, MultiReadResponse})
+_WITH_ONE_ENTRY = frozenset(
+    {KeyWriteRequest, GuessedWriteRequest, PaxosAccept, ReplicaResponse, CoordinateResponse}
+)
 
 
 class _PeerClock(msgspec.Struct, gc=False):
@@ -148,7 +154,7 @@ class TransitClock:
             return message
         if delay > timeout_ms:
             return None  # The sender has stopped waiting, so the request must not take effect.
-        if _is_write_that_expired(message, delay):
+        if delay > LATE_MS and _is_write_that_expired(message, delay):
             return None
         return _deduct(message, delay)
 
@@ -171,17 +177,14 @@ def _is_write_that_expired(message: RingRequest | RingResponse, delay: int) -> b
     The delay may really be a suspension of the sender, and storing the entry as a tombstone would
     then delete the value on every replica.
     """
-    if delay <= LATE_MS or not isinstance(message, RingRequest):
-        return False
-    return any(ttl <= delay for ttl in _ttls(message))
+    return isinstance(message, RingRequest) and any(ttl <= delay for ttl in _ttls(message))
 
 
 def _deduct[M: RingRequest | RingResponse](message: M, delay: int) -> M:
     """Deduct `delay` milliseconds from a message's TTLs."""
     # In wire format, a TTL is an expiry on a clock that started at 0 when the message was sent.
-    is_read = isinstance(message, ReplicaResponse | CoordinateResponse | MultiReadResponse)
-    convert = to_read_result if is_read else to_wire
-    aged: M = _map_entries(message, lambda entry: convert(entry, delay))
+    convert = to_read_result if type(message) in _READ_RESULTS else to_wire
+    aged: M = _map_entries(message, partial(convert, now=delay))
     return aged
 
 
@@ -196,19 +199,17 @@ def _map_entries(message: Any, change: Callable[[bytes], bytes | None]) -> Any:
     """Return the message with `change` applied to each entry whose TTL is already running."""
     # `CoordinateRequest` is skipped, because the TTL only starts when the coordinator writes the
     # value.
-    match message:
-        case KeyWriteRequest() | PaxosAccept() | ReplicaResponse() | CoordinateResponse():
-            if message.entry is not None:
-                return replace(message, entry=change(message.entry))
-        case GuessedWriteRequest():
-            return replace(message, entry=change(message.entry))
-        case MultiWriteRequest():
-            written = [(slot, name, change(entry)) for slot, name, entry in message.entries]
-            return replace(message, entries=tuple(written))
-        case FetchKeysResponse():
-            pulled = [(name, change(entry)) for name, entry in message.entries]
-            return replace(message, entries=tuple(pulled))
-        case MultiReadResponse():
-            read = [None if entry is None else change(entry) for entry in message.entries]
-            return replace(message, entries=tuple(read))
+    kind = type(message)  # Under load, every message gets here, and class patterns are slow.
+    if kind in _WITH_ONE_ENTRY:
+        if message.entry is not None and (entry := change(message.entry)) is not message.entry:
+            return replace(message, entry=entry)
+    elif kind is MultiWriteRequest:
+        written = [(slot, name, change(entry)) for slot, name, entry in message.entries]
+        return replace(message, entries=tuple(written))
+    elif kind is FetchKeysResponse:
+        pulled = [(name, change(entry)) for name, entry in message.entries]
+        return replace(message, entries=tuple(pulled))
+    elif kind is MultiReadResponse:
+        read = [None if entry is None else change(entry) for entry in message.entries]
+        return replace(message, entries=tuple(read))
     return message

@@ -238,7 +238,7 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
 
     def __enter__(self) -> Self:
         if self._context_token is None and not self._is_abandoned:  # Or `_outer` could form a loop.
-            self._outer = current_span()
+            self._outer = None if _current.get() is None else current_span()
         self._context_token = _current.set(self)
         if external_tracer is not None:
             self._external_token = external_tracer.enter(self)

@@ -462,14 +462,14 @@ class StoreDriver(StoreCoordinator):
         if self.mirror is not None:
             self.mirror.publish()  # Expiry and purges change the store without any effect.
         self._changed.set()
-        revision, ready = core.report()
+        replica = core.replica  # This runs several times per operation, so it calls little.
+        ring = replica.ring
         reporting = self._reporting
-        if revision != reporting.revision or len(ready) != reporting.slot_count:
+        if ring.revision != reporting.revision or len(replica.ready) != reporting.slot_count:
             reporting.next_due = min(reporting.next_due, reporting.sent_at + REPORT_INTERVAL_MIN)
-        in_sync_epoch = core.in_sync_epoch
-        if in_sync_epoch > self._in_sync_epoch:
-            self._in_sync_epoch = in_sync_epoch
-            self._kernel.members.adverts.set_in_sync_epoch(in_sync_epoch)
+        if ring.number > self._in_sync_epoch and core.in_sync_epoch:
+            self._in_sync_epoch = ring.number
+            self._kernel.members.adverts.set_in_sync_epoch(ring.number)
         if self._has_draining_owner or core.anti_entropy.is_full != self._announced.is_full:
             self._announce_progress(core)
         self._alarm.moved()

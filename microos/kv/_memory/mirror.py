@@ -4,10 +4,10 @@
                                        └─────▶ the next process restores it (`saved_keys.py`)
 
 A member that shares the ring with others has no table while it runs. If it still owns slots when it
-stops, it writes one from its frozen replicas (`sealing.py`). But a long stop may be killed before it
-gets that far, and freezing early would end a handover that could have finished. So a member that
-expects a kill keeps a *shared* table while it goes on serving. That table always has what sealing
-would have written, including the header's account of the replicas, and no worker reads it.
+stops, it writes one from its frozen replicas (`sealing.py`). But a long stop may be killed before
+that, and freezing early would end a handover that could have finished. So a member that expects a
+kill keeps a shared table while it goes on serving. That table always has what sealing would have
+written, including the header's account of the replicas, and no worker reads it.
 
 Invariants:
 
