@@ -577,7 +577,11 @@ class Codec[T]:
     def add_unknown_fields(
         self, unknown: UnknownFields, value: T, encoded: bytes, format: Format = "msgpack"
     ) -> bytes:
-        """Return the encoding of `value`, which may be marked, with the unknown fields added."""
+        """Return the encoding of `value`, which may be marked, with the unknown fields added.
+
+        Raises:
+            RejectedError: If it is unclear which record some of them belong to.
+        """
         data = without_marker(encoded)
         # The records in `value` must correspond to those in `data`, which they don't if validation
         # has converted or reordered them.
