@@ -45,18 +45,23 @@ def check_release(plan: NodePlan, server: AppServer, registry: SiblingRegistry) 
             return
 
     # Any other symlink only shows in a reload that changes nothing. A dedicated worker knows of its
-    # own reloads. A web worker compares itself with those before it, or with their task runner,
-    # which is still there if they have all exited.
+    # own reloads. A web worker has been reloaded, by whatever means, if its site has a process of
+    # another generation. That is an old worker or, if those have all exited, their task runner.
     if server.reloads_itself or symlinks_in_pwd():
         return
     own = registry.own
     live = live_processes(registry.directory)
-    others = [each for each in live if each.server == own.server and each.runner]
+    others = [each for each in live if each.server in own.servers and each.runner]
     workers = sum(each.role == "worker" for each in others)
     is_surplus = server.worker_count is not None and workers >= server.worker_count
-    before = [each for each in others if is_surplus or each.generation != own.generation]
-    if before and all(each.release == own.release for each in before):
-        warn_if_release_is_unchanged(min(each.started_at for each in before))
+    generation = own.server, own.generation
+    before = [each for each in others if is_surplus or (each.server, each.generation) != generation]
+    if before:
+        if all(each.release == own.release for each in before):
+            warn_if_release_is_unchanged(min(each.started_at for each in before))
+    elif server.former_pid is not None and plan.wants_runner:
+        # The former server has another temporary directory, or has been stopped already.
+        warn_if_release_is_unchanged(time.time() - (platform.process_age(server.former_pid) or 0.0))
 
 
 def warn_if_release_is_unchanged(since: float) -> None:

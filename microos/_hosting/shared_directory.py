@@ -182,6 +182,7 @@ def _own_record(plan: NodePlan, server: AppServer | None) -> ProcessRecord:
     settings = plan.settings
     keys = parse_keys(settings.secret) if settings.secret else ()
     server_pid = os.getpid() if server is None else server.pid
+    former_pid = None if server is None else server.former_pid
     is_script = not plan.services and server is None
     return ProcessRecord(
         pid=os.getpid(),
@@ -193,6 +194,7 @@ def _own_record(plan: NodePlan, server: AppServer | None) -> ProcessRecord:
         services=tuple(sorted(service.name for service in plan.services)),
         role="script" if is_script else "worker",
         server=server_id(server_pid),
+        former_server="" if former_pid is None else server_id(former_pid),
         is_supervised=server is not None and server.replaces_workers,
         is_web=plan.web_server is not None,
         # A script counts as its own server. Its agent inherits its output, so if the agent outlived

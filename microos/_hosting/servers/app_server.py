@@ -26,8 +26,10 @@ class AppServer:
     """
     generation: int | None = None
     """Changes when the server reloads, but not when it recycles a worker. None if unknown."""
+    former_pid: int | None = None
+    """The main process that has started this one to replace it, if that is how it has reloaded."""
     reloads_singly: bool = False
-    """Whether it can also give one worker after another new code, in the same generation."""
+    """Whether it can give one worker after another new code, so that only their files tell."""
     worker_count: int | None = None
     """Set if a reload only shows in that a worker starts while this many are still running."""
     free_port: Callable[[Collection[int]], None] = lambda registered: None

@@ -11,7 +11,7 @@
 3. The node therefore becomes a client, and the first worker to miss the agent or the task runner
    starts it (`_hosting/companions/`). Recycling or killing a worker affects neither.
 4. On SIGHUP, the new workers have another `generation`, so they start a task runner with the new
-   code. The old one finishes the tasks that it has.
+   code. The old one finishes the tasks that it has. SIGUSR2 does the same with a new master.
 5. A worker closes its node with its lifespan, or after the `worker_exit` hook. If the only worker
    takes long, `replacement_running` has the master start the next one meanwhile.
 6. The last worker asks whether the whole server is stopping, which the master shows by closing its
@@ -131,7 +131,8 @@ def server_of_worker(stack: list[FrameType]) -> AppServer | None:
             return is_not_replacing_workers(worker.ppid, registered)
         return not listeners & master_files
 
-    return AppServer(worker.ppid, is_stopping, _generation(worker.cfg))
+    former_pid = int(os.environ.get("GUNICORN_PID", 0)) or None  # Set until that master has exited.
+    return AppServer(worker.ppid, is_stopping, _generation(worker.cfg), former_pid)
 
 
 def _generation(config: Any) -> int | None:

@@ -6,7 +6,8 @@ instead, and `sys.executable` is its own binary (`_base/process/interpreter.py` 
 1. The master imports the application and forks the workers, unless `lazy-apps` is set. It never
    opens a node: `call_in_each_worker` puts that off until after the fork.
 2. Each worker's node is a client of the agent, as under gunicorn (`gunicorn.py`).
-3. For a reload, the master executes itself again, so the new workers have another `generation`.
+3. For a reload, the master executes itself again, or only replaces its workers, as in a chain
+   reload. Either way, the new workers have another `generation`.
 4. A worker closes its node in an exit hook. Only a stop ends it with SIGINT, which tells the last
    worker to wait for the companions (`_hosting/workers/lifetime.py`).
 """
@@ -16,6 +17,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
@@ -24,6 +26,9 @@ from microos._hosting.servers.app_server import AppServer
 
 STOP_SIGNAL = signal.SIGINT
 """Stops the master. SIGTERM would make it reload."""
+
+RELOAD_TRIGGERS = ("touch-chain-reload", "touch-workers-reload", "master-fifo")
+"""The options that name a file through which an operator can have only the workers replaced."""
 
 
 def is_loaded() -> bool:
@@ -42,9 +47,23 @@ def server() -> AppServer | None:
         return None
     # Without a master, the first worker stands in.
     pid = uwsgi.masterpid() or uwsgi.workers()[0]["pid"] or os.getpid()
-    generation = int(uwsgi.started_on)  # For a reload, the main process executes itself again.
     is_lazy = "lazy-apps" in uwsgi.opt or "lazy" in uwsgi.opt
-    return AppServer(pid, _is_stopping, generation, reloads_singly=is_lazy)
+    return AppServer(pid, _is_stopping, _generation(uwsgi, is_lazy), reloads_singly=is_lazy)
+
+
+def _generation(uwsgi: Any, is_lazy: bool) -> int:
+    marks = [uwsgi.started_on]  # This changes when the master executes itself again.
+    # A lazy worker loads the application itself, so replacing it is a reload too. uWSGI doesn't
+    # tell it whether that was asked for or its predecessor was recycled, but the request has
+    # modified a file. With the deprecated `lazy`, a mere signal can ask, so any replacement counts.
+    for option in RELOAD_TRIGGERS if is_lazy else ():
+        paths = uwsgi.opt.get(option, [])
+        for path in paths if isinstance(paths, list) else [paths]:
+            with suppress(OSError):  # It may only be created by the first request.
+                marks.append(os.stat(path).st_mtime_ns)
+    if "lazy" in uwsgi.opt:
+        marks.append(uwsgi.workers()[uwsgi.worker_id() - 1]["respawn_count"])
+    return hash(tuple(marks))
 
 
 def _is_stopping(registered: Collection[int]) -> bool:

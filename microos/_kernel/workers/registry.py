@@ -41,6 +41,8 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     phase: ProcessPhase = "open"
     server: str = ""
     """Identifies the server's main process, or else this process. A companion has its starter's."""
+    former_server: str = ""
+    """Identifies the main process that the server is replacing in a reload, if any."""
     is_supervised: bool = False
     """Whether that server would replace this process."""
     is_web: bool = False
@@ -102,6 +104,11 @@ class ProcessRecord(msgspec.Struct, frozen=True):
     def machine(self) -> str:
         """The part of `network` that all containers of a machine have in common."""
         return self.network.partition(" ")[0]
+
+    @property
+    def servers(self) -> set[str]:
+        """The main processes under which its application may have run before the last reload."""
+        return {self.server, self.former_server} - {""}
 
     @property
     def is_companion(self) -> bool:

@@ -36,6 +36,7 @@ REPORTED_EVENTS = {
     "sync.election_denied": 90.0,  # Campaigns are at most 60 s apart.
     "db.outbox_task_waiting": 690.0,  # Retries are at most ten minutes apart.
     "agent.replaced": 300.0,
+    "node.old_release": 600.0,
     "node.release_unchanged": 600.0,
     "kv.keys_not_saved": 90.0,  # It is logged again every minute.
     "task.runner_died": 300.0,

@@ -24,6 +24,13 @@ WSGI = "from django.core.wsgi import get_wsgi_application\napplication = get_wsg
 
 MANAGE = "import django.core.management\ndjango.core.management.execute_from_command_line()"
 
+GUNICORN = "gunicorn mysite.wsgi --workers 2 --bind 127.0.0.1:0"
+
+UVICORN = (
+    "uvicorn mysite.wsgi:application --interface wsgi --workers 2 --port 0 "
+    "--timeout-worker-healthcheck 60"
+)
+
 UWSGI = (
     "uwsgi --module mysite.wsgi --http-socket 127.0.0.1:0 --master --processes 2 --enable-threads "
     f"--need-app --pythonpath {Path(microos.__file__).parents[1]}"
@@ -211,29 +218,53 @@ def test_a_web_server_that_stays_in_the_old_release_warns(options: str, site: De
 
     assert site.begin("task")["release"] == ("two" if options else "one")
     assert ("node.old_release" in site.log) == (not options)
+    if not options:
+        eventually(lambda: "node.old_release" in site.run("microos doctor; true"), "doctor knows")
     assert "node.release_unchanged" not in site.log
 
 
+def uwsgi_case(name: str, options: str, how: str = "HUP"):
+    return pytest.param(f"{UWSGI} {options}", how, marks=pytest.mark.srv, id=f"uWSGI {name}")
+
+
 @pytest.mark.parametrize(
-    "command",
+    ("command", "how"),
     [
-        "gunicorn mysite.wsgi --workers 2 --bind 127.0.0.1:0",
-        "uvicorn mysite.wsgi:application --interface wsgi --workers 2 --port 0 "
-        "--timeout-worker-healthcheck 60",
-        pytest.param(UWSGI, marks=pytest.mark.srv),
-        pytest.param(f"{UWSGI} --lazy-apps", marks=pytest.mark.srv),
+        pytest.param(GUNICORN, "HUP", id="gunicorn"),
+        pytest.param(GUNICORN, "USR2", id="gunicorn USR2"),
+        pytest.param(UVICORN, "HUP", id="uvicorn"),
+        uwsgi_case("preloading", ""),
+        uwsgi_case("lazy-apps", "--lazy-apps"),
+        uwsgi_case("lazy", "--lazy"),
+        uwsgi_case("chain", "--lazy-apps --touch-chain-reload $ROOT/trigger", "chain"),
+        uwsgi_case("workers", "--lazy-apps --touch-workers-reload $ROOT/trigger", "touch"),
+        uwsgi_case("FIFO", "--lazy-apps --master-fifo $ROOT/trigger", "chain"),
     ],
-    ids=["gunicorn", "uvicorn", "uWSGI", "lazy uWSGI"],
 )
 def test_a_web_server_warns_only_of_a_reload_that_changes_nothing(
-    command: str, site: Deployment
+    command: str, how: str, site: Deployment
 ) -> None:
     def workers() -> set[int]:
         return {each.pid for each in site.processes("worker") if each.runner}
 
-    def replace(old: set[int], pid: int, number: int) -> None:
-        os.kill(pid, number)
+    def wait_replaced(old: set[int]) -> None:
         eventually(lambda: len(now := workers()) == 2 and not now & old, "they are replaced")
+
+    def request_reload() -> None:
+        # These servers ignore a request while they are busy with the previous one.
+        end = {"USR2": "has been promoted", "chain": "chain reloading complete"}.get(how, "")
+        old, ended = workers(), site.log.count(end)
+        [master] = {int(each.server.split()[0]) for each in site.processes("worker")}
+        if how in ("chain", "touch"):
+            (site.root / "trigger").write_text("c")
+        else:
+            os.kill(master, signal.Signals[f"SIG{how}"])
+        if how == "USR2":
+            eventually(lambda: len(workers()) == 4, "the new master has its workers")
+            os.kill(master, signal.SIGTERM)
+        wait_replaced(old)
+        if end:
+            site.wait_for_log(end, ended + 1)
 
     if command.startswith("uwsgi"):
         command = f"{uwsgi().parent}/{command}"
@@ -243,20 +274,22 @@ def test_a_web_server_warns_only_of_a_reload_that_changes_nothing(
     site.path = site.root / "elsewhere/live"
     site.path.parent.mkdir()
     site.path.symlink_to("../one")
-    server = start(site, f"env -u PWD {command}")
+    start(site, f"env -u PWD {command}")
     eventually(lambda: len(workers()) == 2, "both workers have started")
 
-    recycled = min(workers())
-    replace({recycled}, recycled, signal.SIGKILL if "uwsgi" in command else signal.SIGTERM)
+    if not command.endswith("--lazy"):  # There, that looks like a reload.
+        recycled = min(workers())
+        os.kill(recycled, signal.SIGKILL if "uwsgi" in command else signal.SIGTERM)
+        wait_replaced({recycled})
     [runner] = [each.runner for each in site.processes("runner")]
     site.write({"mysite/wsgi.py": f"{WSGI}  # Edited in place."})
-    replace(workers(), server.pid, signal.SIGHUP)
+    request_reload()
     eventually(lambda: site.has_one_new_runner(runner), "the tasks have the new code")
     assert "node.release_unchanged" not in site.log
 
     site.path.unlink()
     site.path.symlink_to(shutil.copytree(site.root / "one", site.root / "two"))
-    replace(workers(), server.pid, signal.SIGHUP)
+    request_reload()
 
     assert "node.release_unchanged" in site.log
     eventually(lambda: "node.release_unchanged" in site.run("microos doctor; true"), "doctor knows")
