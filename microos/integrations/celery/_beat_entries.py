@@ -53,7 +53,7 @@ class Entries:
         self._ticks: dict[str, ReportedEntry] = {}
         """The entries that have ticked since the last report."""
         self._predecessors: dict[str, dict[str, ReportedEntry]] = {}
-        """The records of the schedulers that had one of our queues, by election and name."""
+        """The records of the schedulers that had one of our claims, by election and name."""
         self._translated: dict[str, ScheduleStatus] = {}
         """The cron schedules as which format 6 and earlier stored entries, by name."""
         self._clock_offset = 0.0

@@ -4,16 +4,20 @@ Many applications are called `tasks` or `config`, and on one broker only their q
 apart. But a release may add or remove queues. No election's name can make {a} and {b} both match
 {a, b}, yet not each other. So an election is named after all the queues, and its winner also
 *claims* each of them, by holding a lock. It inherits the last ticks of the schedulers that have
-claimed one of them before (`Entries`).
+claimed one of them before (`Entries`). All that use the default queue have the same election, so
+that queue needs no claim.
 
-All that use the default queue have the same election, so that queue needs no claim.
+Names and queues are only evidence, but whatever one server runs before and after a reload is
+certainly one application. So the winner claims its server too.
 """
 
 import sys
 from collections.abc import Mapping
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from microos._kernel.workers.registry import ProcessRecord
 from microos.integrations.celery import _routing
 from microos.integrations.celery._routing import DEFAULT_QUEUE, as_word, usable_name
 
@@ -26,7 +30,16 @@ SCHEDULER_PREFIX = "scheduler@"
 class Identity(NamedTuple):
     election: str
     claims: tuple[str, ...]
-    """`APPLICATION-QUEUE` for each queue, sorted, so that taking their locks can't deadlock."""
+    """The servers, then `APPLICATION-QUEUE` for each queue. Both are sorted, so that taking their
+    locks can't deadlock.
+    """
+
+    def under(self, process: ProcessRecord) -> Identity:
+        """Add the claims of the server that runs a process, if that can reload."""
+        servers = process.servers if process.is_supervised else ()
+        digests = [sha256(f"{process.machine} {each}".encode()).hexdigest() for each in servers]
+        claims = sorted(f"server@{each[:12]}" for each in digests)
+        return self._replace(claims=(*claims, *self.claims))
 
     @property
     def claims_text(self) -> str:
@@ -63,7 +76,9 @@ def _own_queues(app: Any, root: Path | None) -> set[str]:
     """Return the queues of an application's tasks, without those that any other may have too."""
     entries = [(str(each.get("task")), each) for each in app.conf.beat_schedule.values()]
     scheduled = {name for name, _ in entries}
-    # Celery's guide to Django gives every project a `debug_task`.
+    # Routes such as `"shop.*"` leave every other task in the default queue. If those counted, all
+    # namesakes would have that queue in common. Besides Celery's and the libraries' tasks, that
+    # goes for `debug_task`, which Celery's guide to Django gives every project.
     modules = {
         name: task.__module__
         for name, task in app.tasks.items()

@@ -376,6 +376,42 @@ def test_a_reload_that_adds_a_queue_moves_the_scheduler(new_site: NewSite) -> No
     assert listed(site).keys() == {"scheduler@tasks-bulk@shop", "tasks-bulk@shop.often"}
 
 
+@pytest.mark.parametrize("setting", ["conf.task_default_queue", "main"])
+def test_a_reload_continues_the_ticks_even_with_other_queues_or_another_name(
+    new_site: NewSite, setting: str
+) -> None:
+    site = new_site(f"""
+        RELEASE = app.{setting} = "old"
+        app.conf.beat_schedule = {{
+            "daily": {{"task": "tasks.tick", "schedule": 86400}},
+            "often": {{"task": "tasks.tick", "schedule": 0.3, "args": [RELEASE]}},
+        }}
+        signals.beat_init.connect(lambda **_: note("term", RELEASE), weak=False)
+
+        class Closing(beat.PersistentScheduler):
+            setup_schedule = lambda self: self.merge_inplace(app.conf.beat_schedule)
+            schedule, sync = beat.Scheduler.schedule, beat.Scheduler.sync
+            close = lambda self: note("term", "ended")
+
+        app.conf.beat_scheduler = Closing
+    """)
+
+    def daily() -> list[float]:
+        return [row["last_tick"] for name, row in listed(site).items() if name.endswith("daily")]
+
+    worker = site.start("microos", "run", "tasks:app", "--workers", "1")
+    wait_ticks(site, "old", 1)
+    before = daily()
+
+    source = site.path / "tasks.py"
+    source.write_text(source.read_text().replace('"old"', '"new"'))
+    worker.send_signal(signal.SIGHUP)
+
+    wait_ticks(site, "new", 1)
+    assert site.journal("term") == ["term old", "term ended", "term new"]
+    assert daily() == pytest.approx(before, abs=1e-3)
+
+
 def test_applications_of_the_same_name_with_stored_entries_are_reported(new_site: NewSite) -> None:
     site = new_site(
         NAMESAKES
