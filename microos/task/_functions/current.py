@@ -56,6 +56,10 @@ class RetryLater(Exception):
         super().__init__(message or f"try again in {seconds:g} s")
         self.delay = float(seconds)
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # By default, loading a pickle would call `__init__` with the message as the delay.
+        return type(self).__new__, (type(self), *self.args), vars(self)
+
 
 class FunctionCall(NamedTuple):
     function: Callable[..., Any]

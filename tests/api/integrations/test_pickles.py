@@ -64,6 +64,12 @@ def test_a_stored_value_outlives_the_move_of_its_class(module: str) -> None:
         assert backend.get_result("id") == CLASSES
 
 
+def test_a_request_to_retry_can_be_pickled() -> None:
+    copy = pickle.loads(pickle.dumps(RetryLater(5, "busy")))
+
+    assert (type(copy), copy.delay, str(copy)) == (RetryLater, 5, "busy")
+
+
 def test_a_class_of_the_application_is_never_taken_for_ours() -> None:
     with defined_in("gone"):
         data = pickle.dumps(["microos.task", TaskStatus])
