@@ -77,7 +77,7 @@ PEERS_MAX = 4096
 PEER_TTL = 600.0
 """Seconds of silence after which a sender is forgotten, because most such senders have exited."""
 
-_READ_RESULTS = frozenset({ReplicaResponse, CoordinateResponse, MultiReadResponse})
+_READ_RESULTS: frozenset[type] = frozenset({ReplicaResponse, CoordinateResponse, MultiReadResponse})
 _WITH_ONE_ENTRY = frozenset(
     {KeyWriteRequest, GuessedWriteRequest, PaxosAccept, ReplicaResponse, CoordinateResponse}
 )
