@@ -42,7 +42,7 @@ def copy_database(source: Any, target: Any) -> dict[str, int]:
     Records keep their versions, timestamps and TTLs, and unpublished events are copied too. The
     cluster accepts the copy under the source's name, unless the source has been written to since,
     or was read-only, so that the copy couldn't leave a note there. Once the cluster has served the
-    copy, it refuses the source. `Databases.deregister` overrides these refusals.
+    copy, it refuses the source. `Databases.deregister` overrides all of that.
 
     This function blocks, needs no node, and raises the drivers' exceptions if a database fails.
     Stop every node that serves the source first. If the copy fails or is interrupted, the target
