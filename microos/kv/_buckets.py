@@ -32,9 +32,6 @@ if TYPE_CHECKING:
 CACHE_SAMPLE = 16
 """How many of a bucket's keys are read to find out whether it is a cache."""
 
-RING_LOOK_TIMEOUT = 1.0
-"""The most seconds by which a look for a fence delays an operation on the ring."""
-
 
 class Buckets:
     """All of a node's buckets, including the platform's own. Applications use them through `Kv`.
@@ -65,7 +62,7 @@ class Buckets:
         # A key must stay available as long as its own owners are. A move reads every slot, so if
         # the fence's owners are out of reach, those of the operation's key have been missing too.
         try:
-            return bool(await self.ring_fences.get(name, timeout=min(wait, RING_LOOK_TIMEOUT)))
+            return bool(await self.ring_fences.get(name, timeout=wait))
         except MicroosError:
             return False
 

@@ -31,6 +31,9 @@ from microos.ring.scan import ScanPage
 BUCKETS_MAX = 100
 """The maximum number of bucket names that `Kv.buckets` returns."""
 
+FENCE_TIMEOUT = 1.0
+"""Seconds that a look for a move's fence may take, even if its operation has no time left."""
+
 
 class RingBucket[T](Bucket[T]):
     """A bucket that is replicated in memory on the ring."""
@@ -72,14 +75,12 @@ class RingBucket[T](Bucket[T]):
     def _is_affected_by_move(self) -> bool:
         return self.name in self._durable.markers or self.name in self._durable.moved
 
-    async def _confirm(
-        self, deadline: float, *, has_written: bool, consistency_one: bool = False
-    ) -> None:
+    async def _confirm(self, *, has_written: bool, consistency_one: bool = False) -> None:
         """Raise if a move has made the result of an operation void."""
         # Level `one` has to work on a node that is cut off from all others, so it can't look.
         if not consistency_one and self._must_look():
-            wait = max(0.0, deadline - self._clock.now())
-            await in_node(self._fences.require_open(self.name, wait, has_written=has_written))
+            look = self._fences.require_open(self.name, FENCE_TIMEOUT, has_written=has_written)
+            await in_node(look)
         if self._is_affected_by_move():
             self._durable.confirm(self.name, is_on_engine=False, has_written=has_written)
 
@@ -114,7 +115,7 @@ class RingBucket[T](Bucket[T]):
             consistency_one=consistency_one,
             is_get=True,
         )
-        await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
+        await self._confirm(has_written=False, consistency_one=consistency_one)
         assert entry is None or isinstance(entry, bytes)
         return entry
 
@@ -178,7 +179,7 @@ class RingBucket[T](Bucket[T]):
         for result in results:
             if isinstance(result, MicroosError):
                 raise result
-        await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
+        await self._confirm(has_written=False, consistency_one=consistency_one)
         return results
 
     def _read_starter(self, key: bytes, consistency_one: bool, deadline: float) -> BeginOperation:
@@ -223,7 +224,7 @@ class RingBucket[T](Bucket[T]):
             )
         finally:
             self._invalidate((key,))  # Even a failed or cancelled write may have taken effect.
-        await self._confirm(deadline, has_written=True, consistency_one=consistency_one)
+        await self._confirm(has_written=True, consistency_one=consistency_one)
         assert isinstance(new_version, int)
         return Version(new_version)
 
@@ -256,7 +257,7 @@ class RingBucket[T](Bucket[T]):
                     size,
                     consistency_one=consistency_one,
                 )
-                await self._confirm(deadline, has_written=True, consistency_one=consistency_one)
+                await self._confirm(has_written=True, consistency_one=consistency_one)
                 results += outcomes
                 self._writes.report_progress(size)
             except MicroosError as error:
@@ -347,7 +348,7 @@ class RingBucket[T](Bucket[T]):
             await driver.run_on_path(update_on_path, needs_loop=needs_loop)
         finally:
             self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
-        await self._confirm(deadline, has_written=True)
+        await self._confirm(has_written=True)
 
     @in_caller
     async def _increment(
@@ -388,7 +389,7 @@ class RingBucket[T](Bucket[T]):
             ) from error
         finally:
             self._invalidate((encoded_key,))
-        await self._confirm(deadline, has_written=True)
+        await self._confirm(has_written=True)
         assert isinstance(counter, CounterValue)
         return counter.value
 
@@ -403,7 +404,7 @@ class RingBucket[T](Bucket[T]):
             return core.scan(name_prefix, after_name, deadline=deadline, now=now)
 
         page = await self._driver.run(f"scan {self.name}", begin, deadline)
-        await self._confirm(deadline, has_written=False)
+        await self._confirm(has_written=False)
         assert isinstance(page, ScanPage)
         keys = [name.removeprefix(self._prefix) for name in page.names]
         return ScanPage(keys, page.is_last)
