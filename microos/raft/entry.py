@@ -24,6 +24,8 @@ class EntryKind(IntEnum):
     COMMAND = 0
     CONFIGURATION = 1
     EMPTY = 2
+    OLD_EMPTY = 3
+    """A no-op from a log of format 4 or earlier. Unlike `EMPTY`, it doesn't end the old rules."""
 
 
 class RaftEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -281,7 +281,7 @@ def _check_append(message: AppendRequest) -> None:
 
         if entry.kind == EntryKind.CONFIGURATION:
             _check_configuration(decode_configuration(entry.data))
-        elif entry.kind not in (EntryKind.COMMAND, EntryKind.EMPTY):
+        elif entry.kind not in (EntryKind.COMMAND, EntryKind.EMPTY, EntryKind.OLD_EMPTY):
             raise RemoteProtocolError(f"unknown entry kind {entry.kind}")
 
 
