@@ -495,7 +495,7 @@ class SettingsError(MicroosError, ValueError):
         ...     microos.Settings(ring={"weight": 0})
         ... except microos.SettingsError as error:
         ...     print(error.errors)
-        ('ring.weight: expected an integer >= 1 and <= 16, got 0',)
+        ('ring.weight: expected an integer >= 1 and <= 16, got (not shown)',)
     """
 
     reason: str = "settings"
