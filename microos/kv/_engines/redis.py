@@ -16,6 +16,7 @@ Source: the Redis Cluster specification, "Redirection and resharding".
 import os
 import re
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from hashlib import sha1
 from random import Random
 from typing import Any, NamedTuple
@@ -401,11 +402,15 @@ class RedisBackend(UnorderedBackend):
         except redis.RedisError as error:
             raise _translate(error, is_write=False) from None
 
+    @cached_property
+    def _slot_probes(self) -> dict[int, bytes]:
+        return {key_slot(key): key for key in slot_probes(self._prefix)}
+
     def _scan_cluster(self, owners: list[Address], pattern: bytes) -> Iterator[Sequence[bytes]]:
         # Resharding can take a key from a server that we have yet to scan to one that we are done
         # with. So after its pass, we ask each server for an absent key in each of its slots. If it
         # redirects us, it has begun to give that slot away, and the receiver gets another pass.
-        probes = {key_slot(key): key for key in slot_probes(self._prefix)}
+        probes = self._slot_probes
         pending: dict[Address, list[int]] = {}
         for slot in probes:
             pending.setdefault(owners[slot], []).append(slot)

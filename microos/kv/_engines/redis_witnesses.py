@@ -12,7 +12,6 @@ Source: the Redis Cluster specification, "Key distribution model" and "Hash tags
 """
 
 from binascii import crc_hqx
-from functools import lru_cache
 from itertools import count
 
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
@@ -20,7 +19,6 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 _BUCKET = b"microos.slots:"
 
 
-@lru_cache(16)
 def slot_probes(prefix: bytes) -> tuple[bytes, ...]:
     """Return a key that never exists for each slot that the keys under `prefix` can be in."""
     start = prefix + b"microos.absent:"
