@@ -85,7 +85,7 @@ EXEMPT = {
     "kv/_engines/postgresql_connections.py": ("*", "clients of real servers"),
     "kv/_engines/memcached.py": ("*", "clients of real servers"),
     "kv/_engines/primaries.py": ("*", "clients of real servers"),
-    "_node/declared_secrets.py": ("threading", "a lock, because any thread may declare a type"),
+    "_node/declared_secrets.py": ("DeclaredSecrets", "a lock, for declarations from any thread"),
     "db/_backends/backend.py": ("*", "the type of times; it reads no clock"),
     "db/_records/fields.py": ("*", "converts times; it reads no clock"),
     "db/_backends/cassandra.py": ("*", "real servers"),
