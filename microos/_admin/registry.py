@@ -299,6 +299,8 @@ class AdminCaller:
     """The nodes that didn't respond, for operations whose result has no `missing` field."""
     started: Callable[[], Awaitable[None]] | None = None
     """A callback that `confirm_start` invokes, if the transport provides one."""
+    wait_for_share: Callable[[], Awaitable[None]] | None = None
+    """What a stream awaits before it decodes a value, if the transport paces its callers."""
 
     @property
     def is_application(self) -> bool:

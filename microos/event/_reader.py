@@ -261,6 +261,8 @@ class EventReader[T](ClosableIterator[Event[T]]):
         self._subscription: BrokerSubscription | None = None
         self._start_error: RejectedError | None = None
         """What the first read raises. Raising it any earlier would end the subscription."""
+        self._before_decoding: Callable[[], Awaitable[None]] | None = None
+        """What an HTTP stream awaits, so that it can't take more than its share of the thread."""
 
     def _cursor_at(self, after: int) -> LogCursor:
         # Only a reader that names neither a position nor a time asks for whatever is retained.
@@ -287,6 +289,8 @@ class EventReader[T](ClosableIterator[Event[T]]):
         """Return the next event. Events of the wrong type are logged and skipped."""
         while True:
             found = await in_node(self._next())
+            if self._before_decoding is not None:
+                await self._before_decoding()
             try:
                 return decode_event(found, self._codec)
             except RejectedError as error:

@@ -322,13 +322,9 @@ def test_others_are_served_while_a_value_is_being_encoded(
     run(node, scenario)
 
 
-@pytest.mark.slow
-def test_an_expensive_read_delays_only_its_own_account(
-    node: blocking.Node, log_in: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    node.kv.bucket("notes").put_many({"eve": NESTED, "bob": 1})
-    secret = node.auth.accounts.create("eve", scopes=[ADMIN])
-    eve = f"Bearer {node.auth.issue('eve', secret).access_token}"
+@pytest.fixture
+def spent(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Make each decoding of `NESTED` seem to take a second, and return a list of the total."""
     decode = Codec.decode
     spent = [0.0]
 
@@ -339,6 +335,38 @@ def test_an_expensive_read_delays_only_its_own_account(
 
     monkeypatch.setattr(Codec, "decode", expensive)
     monkeypatch.setattr(pacing, "time", SimpleNamespace(thread_time=lambda: spent[0]))
+    return spent
+
+
+@pytest.mark.slow
+def test_an_accounts_streams_take_turns_to_decode_an_expensive_event(
+    node: blocking.Node, log_in: Callable[[str], str], spent: list[float]
+) -> None:
+    secret = node.auth.accounts.create("tom", scopes=[ADMIN])
+    tom = f"Bearer {node.auth.issue('tom', secret).access_token}"
+
+    async def scenario(send: Send) -> None:
+        bob = log_in("bob")
+        streams = [await send("GET /api/v1/events/tail", tom, b"").started() for _ in range(3)]
+        await until(lambda: all(each.status == 200 for each in streams))
+        await asyncio.to_thread(node.events.topic("notes").publish, NESTED)
+        await until(lambda: any(b"data:" in each.response for each in streams))
+
+        assert await send("GET /api/v1/store/notes/nobody", bob).result() == 404
+        assert spent == [2]  # The publisher has decoded it too, to validate it.
+        await until(lambda: sum(b"data:" in each.response for each in streams) == 2)
+
+    run(node, scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("spent")
+def test_an_expensive_read_delays_only_its_own_account(
+    node: blocking.Node, log_in: Callable[[str], str]
+) -> None:
+    node.kv.bucket("notes").put_many({"eve": NESTED, "bob": 1})
+    secret = node.auth.accounts.create("eve", scopes=[ADMIN])
+    eve = f"Bearer {node.auth.issue('eve', secret).access_token}"
 
     async def scenario(send: Send) -> None:
         bob = log_in("bob")

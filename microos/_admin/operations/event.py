@@ -243,6 +243,7 @@ async def tail(
     """
     handle = node.events.topic(topic, value_type(caller))
     async with handle.subscribe(since=since, after=after) as events:
+        events._before_decoding = caller.wait_for_share
         await caller.confirm_start()
         async for event in events:
             if key in ("", event.key):

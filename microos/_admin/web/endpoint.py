@@ -486,7 +486,8 @@ class StreamReader:
         self._arguments = arguments
         self._error: Exception | None = None
         self._sender, self._receiver = trio.open_memory_channel[Any](STREAM_BUFFER)
-        caller.send = self._send
+        caller.send = self._sender.send
+        caller.wait_for_share = partial(wait_for_share, account, caller.clock)
         caller.started = partial(self._sender.send, self._STARTED)
         self._account = account
         self.cancel = front_ends_of(caller.node).portal.send(self._produce(), lambda: None).cancel
@@ -512,10 +513,6 @@ class StreamReader:
         if self._operation.cloudevents:
             items = [cloudevents.to_json(item, self._caller.node.cluster) for item in items]
         return b"".join(b"data: %b\n\n" % encode(item) for item in items) or b":\n\n"
-
-    async def _send(self, item: Any) -> None:
-        await wait_for_share(self._account, self._caller.clock)
-        await self._sender.send(item)
 
     async def _produce(self) -> None:
         with self._sender:

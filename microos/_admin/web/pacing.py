@@ -6,7 +6,7 @@ everyone else would wait for them all. Another thread wouldn't help, because the
 GIL. So we time each step of a read, from one `await` to the next. After a step that has stalled the
 thread, the caller's next read waits for twice as long. Ordinary values cost a caller nothing.
 
-A read only waits before it starts, and a stream also before it hands over an item. At any other
+A read only waits before it starts, and a stream also before it decodes an event. At any other
 `await`, it might hold a connection that others need, or have a deadline running.
 
 Threads: the node's.
