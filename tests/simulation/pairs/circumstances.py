@@ -16,6 +16,8 @@ from functools import partial
 from itertools import count
 from math import inf
 from operator import methodcaller
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Literal
 
 import microos
@@ -635,3 +637,39 @@ async def rotated_secret(world: World) -> None:
         for secret in (f"{old},{new}", f"{new},{old}", new):
             await eu.restart_in_turn(lambda each: each.settings.update(secret=secret))  # noqa: B023
     eu.script_settings["secret"] = new
+
+
+@event
+async def broken_config_file(world: World) -> None:
+    """The machines get a config file, and somebody saves it with a trailing comma for a while.
+
+    A machine that restarts meanwhile has no last good values, and stays down until it is corrected.
+    """
+    eu = world.eu
+
+    def use(*files: str) -> Callable[[Machine], None]:
+        return lambda each: each.settings.update(config={"files": files})
+
+    async def check_for(seconds: int, *expected: str) -> None:
+        for _ in range(seconds):
+            await asyncio.sleep(1.0)
+            await eu.awake()
+            for node in [each.node for each in machines if each.node]:
+                with eu.nodes.as_operator(), suppress(microos.UnavailableError):
+                    assert node.config.get("banner.text") in expected
+
+    with TemporaryDirectory() as directory:
+        file = Path(directory) / "shop.json"
+        save = file.write_text
+        save('{"banner": {"text": "Sale"}}')
+        machines = list(eu.machines)
+        await eu.restart_in_turn(use(str(file)))
+
+        save('{"banner": {"text": "Half price",}}')
+        await check_for(20, "Sale")
+        save('{"banner": {"text": "Half price"}}')
+        await check_for(3, "Sale", "Half price")
+        await eu.ready()
+        await check_for(1, "Half price")
+
+        await eu.restart_in_turn(use())
