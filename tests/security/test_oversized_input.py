@@ -127,6 +127,92 @@ def test_shared_references_are_never_expanded(tmp_path: Path) -> None:
     assert "MemoryError" not in ended.stdout + ended.stderr
 
 
+INDIRECT = """
+import collections.abc, dataclasses, sys, types
+from typing import Annotated, Any
+import pydantic, microos
+from microos._base.values import codec_of
+
+TEXT = "x" * 500_000
+DOUBLED = []
+for _ in range(40):
+    DOUBLED = [DOUBLED, DOUBLED]
+
+@dataclasses.dataclass
+class Record:
+    part: Any = None
+
+@dataclasses.dataclass
+class Unrelated:
+    other: Any
+
+class Model(pydantic.BaseModel):
+    part: Any = None
+
+class Inflated(Model):
+    part: Any = TEXT
+
+    @pydantic.field_serializer("part")
+    def inflate(self, part):
+        return TEXT
+
+class Row:
+    def __init__(self, part):
+        self._part = part
+    part = property(lambda self: self._part)
+
+class Bag(collections.abc.Collection):
+    __len__ = lambda self: 1
+    __iter__ = lambda self: iter([DOUBLED])
+    __contains__ = lambda self, item: False
+
+class Markup(str): ...
+
+CASES = {
+    "serializer": (list[Inflated], [Inflated()] * 10_000),
+    "untyped serializer": (Any, [Inflated() for _ in range(10_000)]),
+    "annotation": (list[Annotated[int, pydantic.PlainSerializer(lambda _: TEXT)]], [0] * 10_000),
+    "secret": (list[pydantic.SecretStr], [pydantic.SecretStr(TEXT)] * 10_000),
+    "undeclared key": (Record, {"other": DOUBLED}),
+    "unrelated record": (Record, Unrelated(DOUBLED)),
+    "bare root": (pydantic.RootModel[dict[str, Any]], {"a": DOUBLED}),
+    "collection": (list[Any], Bag()),
+    "range": (list[int], range(10**12)),
+    "subclass": (list[str], [Markup(TEXT)] * 10_000),
+    "view": (Any, [memoryview(TEXT.encode())] * 10_000),
+}
+for hint in (Record, Model, Model | Inflated):
+    for make in (Row, lambda part: types.SimpleNamespace(part=part)):
+        CASES[hint, make, "nested"] = (hint, make(DOUBLED))
+        CASES[hint, make, "repeated"] = (list[hint], [make(TEXT)] * 10_000)
+
+for name, (hint, value) in CASES.items():
+    codec = codec_of(hint, "test")
+    for encode in (codec.encode, codec.encode_argument):
+        try:
+            encode(value, "test")
+        except microos.LimitError:
+            pass
+        except BaseException as error:
+            print(name, type(error))
+        else:
+            print(name, "was accepted")
+
+# Each value has the whole limit to itself.
+for hint, value in ((list[Inflated], Inflated()), (Any, Inflated()), (list[Record], Row(TEXT))):
+    assert len(codec_of(hint, "test").encode([value] * 32)) > 32 * len(TEXT)
+print("all refused")
+"""
+
+
+@pytest.mark.proc
+@pytest.mark.linux("RLIMIT_AS")
+def test_serializers_stand_ins_and_subclasses_are_measured_too() -> None:
+    ended = run_with_little_memory(sys.executable, "-c", INDIRECT)
+
+    assert ended.stdout == "all refused\n", ended.stderr[-3000:]
+
+
 @pytest.mark.proc
 @pytest.mark.linux("RLIMIT_AS")
 @pytest.mark.parametrize(

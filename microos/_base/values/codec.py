@@ -35,7 +35,7 @@ from microos._base.values.secrets import (
     without_marker,
 )
 from microos._base.values.shapes import PRIMITIVES, Shape, is_secret_type, shape_of
-from microos._base.values.sizes import is_larger
+from microos._base.values.sizes import count_unforeseen, is_larger, unforeseen
 from microos._base.values.skeleton import Skeleton, exceeds, skeleton_of
 from microos._base.values.small import ROOM, counter_of
 from microos._base.values.tags import MARKER, UNSET, has_only_unset_tags, resolve_tags
@@ -66,6 +66,8 @@ _PRIMITIVES = frozenset(PRIMITIVES)
 
 _SIZE_MARGIN = limits.MIB
 """A value that exceeds its limit by less is encoded, so that the error can state its exact size."""
+
+_UNFORESEEN_MAX = limits.RPC_BODY_MAX + _SIZE_MARGIN
 
 _TOO_DEEP = "the value contains a circular reference or is nested too deeply"
 
@@ -379,6 +381,8 @@ class Codec[T]:
             if self._is_normalized(value, validated, len(data)):
                 return _RoundTrip(data, validated)
 
+        # Validation may have read properties, or run code that returns anything.
+        self._check_size(validated, "", limits.RPC_BODY_MAX)
         data = self._write(validated, format, allows_substitutes=True)
         decoded = self.decode(data, format)
         # If validation changes the value yet again, the reader wouldn't get what was written.
@@ -436,10 +440,14 @@ class Codec[T]:
 
         # The general path has two steps: convert the value to plain data, and then pack that.
         writer = _COLUMN_WRITERS[format, allows_substitutes]
+        outer_room = unforeseen.room  # This may be a model within another value.
+        unforeseen.room = _UNFORESEEN_MAX
         try:
             plain = writer.write(value, self.shape)
         except RecursionError:
             raise InvalidValueError(_TOO_DEEP) from None
+        finally:
+            unforeseen.room = outer_room
         try:
             return _PACK[format](plain)
         except ENCODE_ERRORS as error:
@@ -763,6 +771,7 @@ def _write_model(model: Any, format: Format) -> Any:
         if isinstance(error.__cause__, InvalidValueError):
             raise error.__cause__ from None
         raise error from None
+    count_unforeseen(data)
     return _parse(data, format)
 
 

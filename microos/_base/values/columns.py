@@ -26,6 +26,7 @@ import msgspec
 
 from microos._base.python.new_types import Sentinel
 from microos._base.values.shapes import PRIMITIVES, WHOLE_MODEL, Shape, shape_of_value
+from microos._base.values.sizes import count_unforeseen
 from microos._base.values.tags import PREFIX, UNSET
 from microos._base.values.writer import (
     COLUMN_MIN,
@@ -51,6 +52,8 @@ class ColumnWriter(ValueWriter):
 
     The methods for each kind of column return None if its values must be written one by one.
     """
+
+    _count = staticmethod(count_unforeseen)
 
     def write_all(self, values: Collection[Any], shape: Shape) -> Column:
         """Convert a column. If none of its values needs converting, return the very same list."""

@@ -25,7 +25,7 @@ from typing import Any
 
 from microos._base import limits
 from microos._base.values.shapes import ANY, SCALARS, Shape, members_of
-from microos._base.values.sizes import written_attributes
+from microos._base.values.sizes import STRINGS, written_attributes
 
 ROOM = limits.MIB
 """The items and characters that are safe to encode, whatever the destination's limit."""
@@ -36,9 +36,8 @@ _STEP = 16
 _DEPTH_MAX = 8
 """The loops that we nest in one function. Python allows 20."""
 
-_STRINGS = (str, bytes, bytearray)
 _ARRAYS = (list, tuple, set, frozenset)
-_SIZELESS = frozenset(SCALARS).difference(_STRINGS)
+_SIZELESS = frozenset(SCALARS).difference(STRINGS)
 
 
 def counter_of(shape: Shape) -> Callable[[Any, int], int]:
@@ -60,7 +59,7 @@ def _count_untyped(value: Any, room: int) -> int:
         items = [*value, *value.values()]
     elif cls in _ARRAYS:
         items = value
-    elif cls in _STRINGS:
+    elif issubclass(cls, STRINGS):
         return room - len(value)
     elif issubclass(cls, SCALARS):
         return room
@@ -115,7 +114,7 @@ class _Source:
         value, item = f"value{depth}", f"value{depth + 1}"
         enter = f"if (room := room - len({value}) - {_STEP}) < 0: raise ValueError"
 
-        if shape.kind == "scalar" and shape.cls in _STRINGS:
+        if shape.kind == "scalar" and issubclass(shape.cls, STRINGS):
             yield f"room -= len({value})"
         elif shape.kind == "scalar" and issubclass(shape.cls, SCALARS):
             yield "pass"

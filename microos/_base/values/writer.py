@@ -126,6 +126,9 @@ class ValueWriter:
         """Convert several values of the same declared type."""
         return [self.write(value, shape) for value in values]
 
+    def _count(self, part: Any, shape: Shape = ANY) -> None:
+        """Take note of a part that nobody could measure beforehand (see `sizes.py`)."""
+
     def _untyped(self, value: Any) -> Any:
         """Convert a value according to its own class."""
         shape = shape_of_value(value)
@@ -293,26 +296,35 @@ class ValueWriter:
         plain = self._attributes_as_record(value, fields)
         if not plain:
             # This is an unrelated object, which would be decoded as a record of default values.
+            self._count(value)
             return self._untyped(value)
         return plain
 
     def _mapping_as_record(self, value: Mapping[Any, Any], fields: Iterable[RecordField]) -> Any:
         """Convert every entry. The codec validates the result, which removes undeclared keys."""
         shapes = {}  # The mapping may use either a field's name or its alias.
+        keys = set()
         for field in fields:
             shapes[field.name] = field.shape
             shapes[field.key] = field.shape
+            keys.add(field.key)
+        for key in value.keys() - keys:
+            self._count(key)
+            self._count(value[key], shapes.get(key, ANY))
         plain = {key: self.write(item, shapes.get(key, ANY)) for key, item in value.items()}
         return _escape_keys(plain)
 
     def _attributes_as_record(self, value: Any, fields: Iterable[RecordField]) -> dict[str, Any]:
         """Convert those of the declared fields that an ORM object has, by alias or by name."""
         plain = {}
+        loaded = set(getattr(value, "__dict__", ()))
         for field in fields:
             item = getattr(value, field.key, _MISSING)
             if item is _MISSING:
                 item = getattr(value, field.name, _MISSING)
             if item is not _MISSING:
+                if field.key not in loaded and field.name not in loaded:
+                    self._count(item, field.shape)
                 plain[field.key] = self.write(item, field.shape)
         return plain
 
@@ -358,7 +370,7 @@ class ValueWriter:
     def _run_serializers(self, model: Any, shape: Shape) -> Any:
         """Return the plain data that a model's custom serializers produce."""
         dump_model = _pydantic_support().dump_model
-        return dump_model(shape.cls, model, shape.fields_with_serializers, self._write_dumped)
+        return dump_model(shape.cls, model, shape.fields_with_serializers, self._write_output)
 
     def _model_fields(self, model: Any, shape: Shape, dumped: dict[str, Any]) -> dict[str, Any]:
         """Convert a model's declared fields. `dumped` has the output of its field serializers."""
@@ -386,20 +398,28 @@ class ValueWriter:
     def _custom(self, value: Any, shape: Shape, is_ambiguous: bool) -> Any:
         if hasattr(value, "get_secret_value"):
             sightings.latest = object()
-            return self.write(value.get_secret_value(), ANY)
+            content = value.get_secret_value()
+            self._count(content)
+            return self.write(content, ANY)
         # Validation may make it a secret, or its serializer may unwrap one that is inside it.
         if is_secret_type(shape.cls) or shape_of_value(value).kind not in ("scalar", "custom"):
             sightings.latest = object()
         if isinstance(value, PRIMITIVES) and not isinstance(value, shape.cls):
+            self._count(value)
             return self.write(value, ANY)  # Raw input, such as a str for an HttpUrl.
         try:
             _pydantic = _pydantic_support()
         except ImportError:
+            self._count(value)
             return self.write(value, ANY)
-        return _pydantic.dump(shape, value, lambda dumped: self._write_dumped(dumped, is_ambiguous))
+        return _pydantic.dump(shape, value, lambda dumped: self._write_output(dumped, is_ambiguous))
+
+    def _write_output(self, value: Any, is_ambiguous: bool = False) -> Any:
+        """Write the output of a pydantic serializer."""
+        self._count(value)
+        return self._write_dumped(value, is_ambiguous)
 
     def _write_dumped(self, value: Any, is_ambiguous: bool = False) -> Any:
-        """Write the output of a pydantic serializer."""
         if type(value) in self._verbatim:
             return value
         if isinstance(value, DICTS):
@@ -408,6 +428,7 @@ class ValueWriter:
         elif hasattr(value, "get_secret_value"):
             sightings.latest = object()
             value = value.get_secret_value()
+            self._count(value)
         elif isinstance(value, list):
             return [self._write_dumped(item) for item in value]
         return self.write(value, _SCALAR, is_ambiguous)
