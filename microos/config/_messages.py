@@ -25,6 +25,8 @@ class PutDocument(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The author's hybrid logical clock timestamp, which is used only for display."""
     reason: str = ""
     """The author's comment, for display only."""
+    limits_values: bool = True
+    """Whether `DOCUMENT_VALUES_MAX` applies. Entries of format 3 and earlier are exempt."""
 
 
 class PatchDocument(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -38,6 +40,8 @@ class PatchDocument(msgspec.Struct, frozen=True, array_like=True, tag=2):
     author: str = ""
     hlc: int = 0
     reason: str = ""
+    limits_values: bool = True
+    """As in `PutDocument`."""
     if_dotted_keys: tuple[str, ...] | None = None
     """What `dotted_keys` has to return for the path, as it did on the author's replica.
 

@@ -405,7 +405,8 @@ def _document_after(command: ConfigCommand, current: StoredDocument | None) -> b
         case PatchDocument():
             value = decode_plain(command.value)
             document = _set_field(current, (command.name, *command.path), value)
-    _check_values(command.name, document, current)
+    if command.limits_values:
+        _check_values(command.name, document, current)
     return document
 
 

@@ -11,12 +11,18 @@ A snapshot is a list of chunks, each a MessagePack array (state machine, version
 most `limits.SNAPSHOT_CHUNK` bytes. A state machine's serialized state is the concatenation of its
 payloads. The chunks of the system state machine come first and include the snapshot's Raft log
 position.
+
+A negative version marks the state of an earlier format, whose entries follow in the log and need
+that format's rules. An `OldStateMachine` then stands in for today's, which stays empty, until the
+first new leader's no-op converts the state. The members thus all convert at the same index,
+whichever old entries turn out to be committed, and before any read barrier can pass.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from io import BytesIO
 from itertools import chain
+from typing import NamedTuple
 
 import msgspec
 
@@ -64,7 +70,14 @@ from microos.raft.sessions import (
     SystemResult,
     decode_system_command,
 )
-from microos.raft.state_machine import CommandRejected, DeferrableEvent, StateMachine, rejected
+from microos.raft.state_machine import (
+    CommandRejected,
+    DeferrableEvent,
+    HasOldRules,
+    OldStateMachine,
+    StateMachine,
+    rejected,
+)
 
 SYSTEM = 0
 """ID of the system state machine, which stores sessions, the applied index and configuration."""
@@ -107,6 +120,16 @@ class _SnapshotChunk(msgspec.Struct, frozen=True, array_like=True):
     payload: bytes
 
 
+class _Part(NamedTuple):
+    """The serialized state of one state machine."""
+
+    version: int
+    data: bytes
+
+
+_MISSING = _Part(0, b"")
+
+
 class _SystemState(msgspec.Struct, frozen=True, array_like=True):
     """The snapshot format of the system state machine."""
 
@@ -142,6 +165,8 @@ class CompositeStateMachine:
         }
         assert len(self._state_machines) == len(state_machines)
         assert SYSTEM not in self._state_machines
+        self._old: dict[int, OldStateMachine] = {}
+        """The stand-ins for the state machines that are still under an earlier format's rules."""
         self.log_epoch = epoch
         """The epoch in which the Raft log began, which tells it from the cluster's earlier logs."""
         self._sessions = SessionTable()
@@ -199,7 +224,8 @@ class CompositeStateMachine:
 
         if entry.kind != EntryKind.COMMAND:
             self._apply_raft_entry(entry)
-            return ApplyResult(entry.index)
+            converted = self._end_old_rules() if entry.kind == EntryKind.EMPTY else ()
+            return ApplyResult(entry.index, events=converted)
 
         # A malformed command is committed like any other, so raising would halt every member.
         try:
@@ -223,6 +249,17 @@ class CompositeStateMachine:
             boot = int.from_bytes(entry.data[:8])
             period = LeaderPeriod(entry.index, boot)
             self.leader_periods = (*self.leader_periods, period)[-LEADER_PERIODS_MAX:]
+
+    def _end_old_rules(self) -> tuple[tuple[int, object], ...]:
+        """Hand the stand-ins' state to today's state machines, and return the resulting events."""
+        old, self._old = self._old, {}
+        for number, state_machine in old.items():
+            self._state_machines[number].restore(state_machine.converted())
+        return tuple((number, StateMachineRestored(self.applied)) for number in old)
+
+    def _running(self) -> dict[int, StateMachine]:
+        """Return the state machines that hold the state now, in numerical order."""
+        return {**self._state_machines, **self._old}
 
     def _apply_once(
         self, command: LogCommand, stamp: CommandStamp, events: list[tuple[int, object]]
@@ -268,7 +305,8 @@ class CompositeStateMachine:
         if rejection := rejection_for(command, self.time, self._pause, self.last_restore):
             return rejection
 
-        state_machine = self._state_machines.get(command.state_machine)
+        number = command.state_machine
+        state_machine = self._old.get(number) or self._state_machines.get(number)
         if state_machine is None:
             return rejected(
                 "RejectedError",
@@ -313,7 +351,7 @@ class CompositeStateMachine:
         self, ended: tuple[SessionId, ...], stamp: CommandStamp, events: list[tuple[int, object]]
     ) -> None:
         """Release what these sessions held, such as locks, at the same index at which they end."""
-        for number, state_machine in self._state_machines.items():
+        for number, state_machine in self._running().items():
             released = state_machine.on_sessions_ended(ended, stamp)
             events.extend((number, event) for event in released)
 
@@ -413,7 +451,7 @@ class CompositeStateMachine:
         )
         chunk_iterators = [_encode_chunks(SYSTEM, SYSTEM_VERSION, [encode(system)])]
 
-        for number, state_machine in self._state_machines.items():
+        for number, state_machine in self._running().items():
             if number not in without:
                 # Capture the state now, because entries may be applied while the caller is still
                 # consuming the chunks. That is why this method must not be a generator itself.
@@ -425,12 +463,14 @@ class CompositeStateMachine:
         """Serialize only the given state machines into chunks."""
         chunks: list[bytes] = []
         for number in numbers:
-            state_machine = self._state_machines[number]
+            state_machine = self._running()[number]
             chunks += _encode_chunks(number, state_machine.version, state_machine.snapshot_parts())
         return chunks
 
     def replace(self, chunks: Iterable[bytes]) -> tuple[int, ...]:
         """Restore only the state machines contained in `chunks`, and return their numbers.
+
+        No entries follow such a state, so that of an earlier format is converted at once.
 
         Raises:
             RemoteProtocolError: If the chunks are invalid, in which case nothing is changed.
@@ -439,11 +479,13 @@ class CompositeStateMachine:
         if SYSTEM in joined:
             raise RemoteProtocolError("expected a partial snapshot, got a full one")
         numbers = tuple(sorted(joined))
+        states = {number: self._converted(number, joined.pop(number)) for number in numbers}
         # A failed `restore` corrupts the state, so do a dry run on fresh instances.
         for number in numbers:
-            type(self._state_machines[number])().restore(joined[number])
+            type(self._state_machines[number])().restore(states[number])
         for number in numbers:
-            self._state_machines[number].restore(joined.pop(number))
+            self._old.pop(number, None)
+            self._state_machines[number].restore(states.pop(number))
         return numbers
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -454,10 +496,14 @@ class CompositeStateMachine:
                 The state is unusable afterward.
         """
         joined = self._reassemble(chunks)
-        system = _decode_system(joined.get(SYSTEM, b""))
+        system = _decode_system(joined.get(SYSTEM, _MISSING).data)
         self._sessions.restore(system.sessions)
+        self._old = {}
         for number, state_machine in self._state_machines.items():
-            state_machine.restore(joined.pop(number, b""))
+            part = joined.pop(number, _MISSING)
+            if part.version < 0:
+                self._old[number] = self._restored_stand_in(number, part)
+            state_machine.restore(b"" if part.version < 0 else part.data)
         self.applied = system.index
         self.time = system.time
         self.configuration = system.configuration
@@ -474,7 +520,7 @@ class CompositeStateMachine:
                 doesn't match `mark`.
         """
         joined = self._reassemble(chunks)
-        system = _decode_system(joined.get(SYSTEM, b""))
+        system = _decode_system(joined.get(SYSTEM, _MISSING).data)
         if system.index != mark.index:
             raise RemoteProtocolError(
                 f"expected the state at entry {mark.index}, got {system.index}"
@@ -482,9 +528,20 @@ class CompositeStateMachine:
         # A failed `restore` corrupts the state, so do a dry run on fresh instances.
         SessionTable().restore(system.sessions)
         for number, state_machine in self._state_machines.items():
-            type(state_machine)().restore(joined.get(number, b""))
+            type(state_machine)().restore(self._converted(number, joined.get(number, _MISSING)))
 
-    def _reassemble(self, chunks: Iterable[bytes]) -> dict[int, bytes]:
+    def _converted(self, number: int, part: _Part) -> bytes:
+        """Return a serialized state as today's state machine restores it."""
+        return self._restored_stand_in(number, part).converted() if part.version < 0 else part.data
+
+    def _restored_stand_in(self, number: int, part: _Part) -> OldStateMachine:
+        state_machine = self._state_machines[number]
+        assert isinstance(state_machine, HasOldRules)  # `_check_version` has seen to that.
+        old = state_machine.with_rules_of(-part.version)
+        old.restore(part.data)
+        return old
+
+    def _reassemble(self, chunks: Iterable[bytes]) -> dict[int, _Part]:
         """Return the serialized state of each state machine in `chunks`, keyed by its number.
 
         Raises:
@@ -493,16 +550,23 @@ class CompositeStateMachine:
         # Joining a list of payloads would hold two copies of the state, whereas `getvalue` returns
         # the buffer itself.
         buffers: dict[int, BytesIO] = {}
+        versions: dict[int, int] = {}
         for data in chunks:
             chunk = _decode_chunk(data)
             self._check_version(chunk.state_machine, chunk.version)
+            if versions.setdefault(chunk.state_machine, chunk.version) != chunk.version:
+                raise RemoteProtocolError("expected one version of each state machine's snapshot")
             buffers.setdefault(chunk.state_machine, BytesIO()).write(chunk.payload)
-        return {number: buffer.getvalue() for number, buffer in buffers.items()}
+        return {
+            number: _Part(versions[number], data.getvalue()) for number, data in buffers.items()
+        }
 
     def _check_version(self, number: int, version: int) -> None:
         """Raise `RemoteProtocolError` unless we have this state machine, in that version."""
         if number == SYSTEM:
             expected = SYSTEM_VERSION
+        elif version < 0 and isinstance(self._state_machines.get(number), HasOldRules):
+            return  # `with_rules_of` checks the format.
         elif number in self._state_machines:
             expected = self._state_machines[number].version
         else:
@@ -530,7 +594,7 @@ class CompositeStateMachine:
         """Assert all invariants, including those of each state machine. Cost: O(state)."""
         assert list(self._state_machines) == sorted(self._state_machines)
         self._sessions.check()
-        for state_machine in self._state_machines.values():
+        for state_machine in self._running().values():
             state_machine.check()
 
 

@@ -8,7 +8,7 @@ exception halts the node, because stopping a replica is safer than letting it di
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import Protocol, get_args
+from typing import Protocol, get_args, runtime_checkable
 
 import msgspec
 
@@ -113,6 +113,28 @@ class StateMachine(Protocol):
 
     def check(self) -> None:
         """Assert all invariants."""
+
+
+class OldStateMachine(StateMachine, Protocol):
+    """A state machine with the rules of an earlier format, which replays that format's entries.
+
+    Its `version` is minus that format, and it emits no events.
+    """
+
+    def converted(self) -> bytes:
+        """Return the state as today's state machine restores it."""
+
+
+@runtime_checkable
+class HasOldRules(Protocol):
+    """A state machine whose old entries can't be translated, and so need their own rules."""
+
+    def with_rules_of(self, format: int) -> OldStateMachine:
+        """Return an empty state machine of that format.
+
+        Raises:
+            RemoteProtocolError: If there is none.
+        """
 
 
 class TypedStateMachine[C, R, S](ABC):

@@ -41,8 +41,9 @@ import msgspec
 from microos._base.encoding.codec import encode_in_parts
 from microos._base.types import SessionId, pack_position
 from microos._kernel.consensus.retention import RetentionClock
+from microos.errors import RemoteProtocolError
 from microos.raft.entry import CommandStamp
-from microos.raft.state_machine import TypedStateMachine
+from microos.raft.state_machine import OldStateMachine, TypedStateMachine
 from microos.task._queue.assigner import Assigner
 from microos.task._queue.dependencies import Dependencies, DependenciesState
 from microos.task._queue.entry import WORK_MAX, CurrentEntry, TasksChanged
@@ -112,6 +113,19 @@ class TaskStateMachine(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
     def __init__(self) -> None:
         self.load(_TaskSnapshot())
+
+    @staticmethod
+    def with_rules_of(format: int) -> OldStateMachine:
+        """See `HasOldRules`. Today's rules replay the entries of format 5 and later."""
+        if format == 2:
+            from microos._kernel.formats import tasks2
+
+            return tasks2.Tasks()
+        if format == 4:
+            from microos._kernel.formats import tasks4
+
+            return tasks4.Tasks()
+        raise RemoteProtocolError(f"expected the tasks of format 2 or 4, got format {format}")
 
     def load(self, state: _TaskSnapshot) -> None:
         self._epoch = state.epoch
