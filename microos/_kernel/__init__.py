@@ -26,6 +26,8 @@ that it uses, and its constructor shows all that it can reach.
     ──────────────────────────────────────────────────────────────────────────────────────────
     local/           this node's runtime, background tasks, identity, files and ports
     ──────────────────────────────────────────────────────────────────────────────────────────
+    formats/         converts the data directories and backups of earlier releases
+    ──────────────────────────────────────────────────────────────────────────────────────────
     net/             sockets, TLS, the wire format, and the links between nodes
     ──────────────────────────────────────────────────────────────────────────────────────────
     storage/         the write-ahead log, snapshots and small metadata files

@@ -210,8 +210,11 @@ class Keyring:
         ciphertext: bytes = cipher.encrypt(nonce, data, encode(context))
         return bytes([self.primary_id]) + nonce + ciphertext
 
-    def decrypt_value(self, ciphertext: bytes, context: Sequence[str]) -> bytes:
+    def decrypt_value(self, ciphertext: bytes, context: Sequence[str] | None) -> bytes:
         """Authenticate and decrypt the result of `encrypt_value`. Threads: any.
+
+        Args:
+            context: The value's context, or None for a value of format 1, which has none.
 
         Raises:
             DecryptionError: If no key has the value's key ID (`unknown_key`), or the value was
@@ -223,7 +226,8 @@ class Keyring:
             raise DecryptionError(f"key {key} is not in {self!r}", reason="unknown_key")
         try:
             cipher = self._new_cipher(self._derive(self._keys[key], _STORED_VALUE_INFO))
-            data: bytes = cipher.decrypt(nonce, ciphertext[13:], encode(context))
+            associated = None if context is None else encode(context)
+            data: bytes = cipher.decrypt(nonce, ciphertext[13:], associated)
         except self._invalid_tag_error, ValueError:
             raise DecryptionError(f"the value failed authentication with key {key}") from None
         return data
