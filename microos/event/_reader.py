@@ -316,6 +316,11 @@ class EventReader[T](ClosableIterator[Event[T]]):
         return self._pending.popleft()
 
 
+def pace_decoding[T](reader: EventReader[T], wait: Callable[[], Awaitable[None]] | None) -> None:
+    """Have a reader await `wait()` before it decodes each event."""
+    reader._before_decoding = wait
+
+
 def _gap_error(event_filter: EventFilter, after: int, newest: int) -> RejectedError:
     # The log remembers only so much of what it has removed, so it errs on the side of reporting.
     since = event_filter.since

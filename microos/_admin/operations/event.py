@@ -241,9 +241,11 @@ async def tail(
         microos event tail 'order.*'
         microos event tail --since 10m --json
     """
+    from microos.event._reader import pace_decoding  # This loads trio, which the CLI doesn't need.
+
     handle = node.events.topic(topic, value_type(caller))
     async with handle.subscribe(since=since, after=after) as events:
-        events._before_decoding = caller.wait_for_share
+        pace_decoding(events, caller.wait_for_share)
         await caller.confirm_start()
         async for event in events:
             if key in ("", event.key):
