@@ -35,7 +35,7 @@ EPOCHS_MAX = 8
 
 
 def split_old_offset(stored: CopyOffset, patterns: Sequence[str]) -> CopyOffset:
-    """Give the single offset of 0.6 to the imported patterns, so that later ones don't get it."""
+    """Give format 5's single offset to the imported patterns, so that later ones don't get it."""
     if not stored.cluster_id:
         return stored
     read = (ReadPosition(stored.cluster_id, stored.position),)
@@ -180,7 +180,8 @@ class TopicOffsets:
             return self._cluster_id
         if restored.cluster_id:
             return restored.cluster_id
-        # A backup of 0.6 doesn't name its cluster, so assume the first other one that we have read.
+        # A backup of format 5 or earlier doesn't name its cluster, so assume the first other one
+        # that we have read.
         known = [each.cluster_id for read in self.stored.topics.values() for each in read]
         return next((each for each in known if each not in ("", self._cluster_id)), "")
 

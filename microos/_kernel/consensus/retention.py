@@ -100,7 +100,8 @@ class ClockReading(msgspec.Struct, frozen=True, array_like=True):
 class RetentionClock(msgspec.Struct, array_like=True):
     """The part of a state machine that measures the age of its records, in seconds.
 
-    A state machine has none until its first reading, so that the logs of 0.6 replay as they did.
+    A state machine has none until its first reading, so that entries of format 5 and earlier replay
+    as they did.
     """
 
     time: float

@@ -140,7 +140,7 @@ class ConsumerGroups:
 
         Only the end of its session removes a dead consumer, so these would keep their partitions
         forever. Every restore is followed by an election, and so is the upgrade of a cluster that
-        0.6 has restored. A session's ID is never reused, so this can't hit a live consumer.
+        format 5 has restored. A session's ID is never reused, so this can't hit a live consumer.
         """
         log = self.kernel.log
         clock = self.kernel.runtime.clock

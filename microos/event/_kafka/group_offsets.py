@@ -13,7 +13,7 @@ protects against two mistakes:
 MirrorMaker copies a commit to another Kafka cluster, where the topic has another ID. It translates
 the offset but not the metadata, so only the offset of such a commit applies.
 
-The commits of Kafka's tools, and of releases up to 0.7, have no origin. They apply to any topic,
+The commits of Kafka's tools, and of format 6 and earlier, have no origin. They apply to any topic,
 and any cluster may take them over.
 
 The functions that take a `KafkaCluster` block.

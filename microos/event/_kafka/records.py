@@ -191,7 +191,7 @@ def from_kafka(message: Any, topic: str, cluster: str, hint: Any = Any) -> Store
         headers["ce_source"].startswith(own_prefix) or topic.endswith(DEAD_LETTER_SUFFIX)
     )
     if not is_from_microos:
-        # Releases up to 0.7 retried dead letters through Kafka. On a record that was derived from
+        # Up to format 6, dead letters were retried through Kafka. On a record that was derived from
         # such a retry, these headers would make all other groups skip it.
         for name in _REDELIVERY:
             headers.pop(name, None)

@@ -25,9 +25,13 @@ class PublishEvents(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     records: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=limits.EVENT_BATCH_SIZE)]
     closes_old_chunk: bool = False
-    """A directory of 0.6 may have entries without it, which must replay to the same chunks."""
+    """Whether to close the open chunk first if it is old, so that its events can expire.
+
+    Always true in new entries. Those of format 4 and earlier lack it, and must replay to the same
+    chunks.
+    """
     wall: ClockTime | None = None
-    """The publisher's wall clock, which the logs of 0.6 lack."""
+    """The publisher's wall clock, which entries of format 5 and earlier lack."""
     spares_needed: bool = False
     """Always true in new entries. `state_machine.py` explains those of format 6 and earlier."""
     cause: int = 0
@@ -99,7 +103,7 @@ class CopyOffset(msgspec.Struct, frozen=True, array_like=True):
 
     cluster_id: ClusterIdText = ""
     position: Position = 0
-    """This holds for all topics. Only 0.6 has stored it, but requests and responses use it too."""
+    """This holds for all topics. Only format 5 stores it, but requests and responses use it too."""
     lost_at: float = 0.0
     """The Unix time at which events were last found to have been lost before they were copied."""
     topics: dict[str, tuple[ReadPosition, ...]] = {}

@@ -183,8 +183,8 @@ class EventLog:
 
     def _report_early_removal(self) -> None:
         """Warn that the log has run out of chunks before reaching its retention size."""
-        # Rejecting large sizes doesn't rule this out. The cluster may still have one from version
-        # 0.6, and a chunk with many topics is closed before it is full.
+        # Rejecting large sizes doesn't rule this out. The cluster may still have one from format 5
+        # or earlier, and a chunk with many topics is closed before it is full.
         if self._clock.now() >= self._may_report_early_removal_at:
             self._may_report_early_removal_at = self._clock.now() + EARLY_REMOVAL_REPORT_INTERVAL
             log_event(

@@ -98,7 +98,7 @@ class RestoredEvents(msgspec.Struct, frozen=True, array_like=True):
     """The events that one cluster had published when it was backed up."""
 
     cluster_id: ClusterIdText
-    """Empty for another cluster's backup from 0.6, which doesn't name it."""
+    """Empty for another cluster's backup of format 5 or earlier, which doesn't name it."""
     first_epoch: int
     last_epoch: int
     last: Position

@@ -219,7 +219,7 @@ class Schedules:
                 del self.records[name]
 
     def remove_overdue(self, now: float) -> None:
-        """Forget schedules as 0.6 did, whose logs must replay to the same state."""
+        """Forget schedules as format 5 did, whose entries must replay to the same state."""
         self._next_review = None
         for name, schedule in list(self.records.items()):
             if schedule.next_tick + UNCLAIMED_DAYS_MAX * DAY < now:

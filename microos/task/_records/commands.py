@@ -372,7 +372,7 @@ class AdvanceTasks(msgspec.Struct, frozen=True, array_like=True, tag=2):
     suspected: tuple[Number, ...] = ()
     """The sessions of the workers that gossip doesn't consider alive."""
     reviews_schedules: bool = False
-    """Only false in the logs of 0.6, which forgot a schedule 30 days after its next tick."""
+    """Only false up to format 5, which forgot a schedule 30 days after its next tick."""
     keeps_failures: bool = False
     """See `TaskTableState.keeps_failures`."""
 
