@@ -44,7 +44,7 @@ class Recording:
     """A cluster that runs the workload."""
 
     def __init__(self, members: int, *, tokens: bool = False) -> None:
-        self.shop = workload.Shop(has_tasks=FORMAT > 1, hangs=True)
+        self.shop = workload.Shop(has_tasks=FORMAT > 1)
         self.stages: list[str] = []
         self.facts: dict[str, Any] = {}
         settings: dict[str, Any] = {"cluster": workload.CLUSTER, "raft": {"dead_after": 3600.0}}

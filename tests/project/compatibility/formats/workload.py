@@ -55,11 +55,12 @@ class Shop:
 
     Args:
         has_tasks: False for format 1.
-        hangs: Whether the work on `pending` items never ends.
     """
 
-    def __init__(self, *, has_tasks: bool = True, hangs: bool = False) -> None:
+    def __init__(self, *, has_tasks: bool = True) -> None:
         self.service = service = microos.Service("shop")
+        self.unblocked = trio.Event()
+        """The work on `pending` items hangs until this is set."""
         self.ran: list[str] = []
         self.handled: list[str] = []
         self.ticks: list[float] = []
@@ -67,8 +68,8 @@ class Shop:
         async def work(item: str, calls: list[str]) -> None:
             calls.append(item)
             kind, is_first = item.partition("-")[0], calls.count(item) == 1
-            if kind == "pending" and hangs:
-                await trio.sleep_forever()
+            if kind == "pending":
+                await self.unblocked.wait()
             if kind == "broken" or (kind == "flaky" and is_first):
                 raise OSError(f"no stock of {item}")
             if kind == "rejected" or (kind == "revived" and is_first):

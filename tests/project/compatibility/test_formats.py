@@ -1,0 +1,200 @@
+"""The data directories and backups of every stored format open, with all that they held.
+
+Each fixture in `formats/` was written by its format's own commit, which also read the contents that
+are expected here. If a test fails, fix the code and leave the fixture alone.
+"""
+
+import json
+from itertools import combinations
+from pathlib import Path
+
+import pytest
+
+from microos._kernel.storage.files import FORMAT
+from microos._node.internals import features_of
+from microos.settings import Settings
+from tests.project.compatibility.formats import workload
+from tests.project.compatibility.formats.archives import unpack
+from tests.project.compatibility.formats.workload import Order, Shop
+from tests.support.simulator.scenario import Cluster
+
+SAVED = Path(__file__).with_name("formats")
+FORMATS = range(1, FORMAT + 1)
+
+SETTINGS = Settings.local(
+    cluster=workload.CLUSTER, secret=workload.SECRET, task={"result_ttl": workload.DECADES}
+)
+
+
+class Fixture:
+    def __init__(self, format, name):
+        self.format = format
+        self.archive = SAVED / f"{format}/{name}.tar.xz"
+        saved = json.loads((SAVED / f"{format}/{name}.json").read_bytes())
+        self.contents = saved["contents"]
+        self.time, self.stages = saved["facts"]["time"], saved["facts"]["stages"]
+        held = filter(None, self.contents["locks"].values())
+        self.fencing_token = max(saved["facts"]["fencing token"], *held)
+
+    def unhandled_events(self):
+        """Return the pending items, and those that wait for them because they have the same key."""
+        blocked, items = set(), set()
+        for event in self.contents["events"]:
+            item, queue = event["value"]["item"], (event["topic"], event["key"])
+            if item.startswith("pending") or queue in blocked:
+                blocked.add(queue)
+                items.add(item)
+        return items
+
+    def work(self, kind):
+        """Return the items of a kind that format 1, which had no tasks or delays, lacks."""
+        return {f"{kind}-{stage}" for stage in self.stages if self.format > 1}
+
+    async def assert_is_in(self, node):
+        found = await workload.read_contents(node, self.stages)
+        for part, saved in self.contents.items():
+            assert found[part] == saved, part
+
+    def write_to(self, directory):
+        for name, data in unpack(self.archive)[0].items():
+            (directory / name).write_bytes(data)
+
+
+def simulate(fixture, scenario, members=1, settings=SETTINGS):
+    """Run `scenario(cluster, shop)` on machines that are stopped, just after the fixture's time."""
+    shop = Shop()
+    cluster = Cluster(members, first=0, settings=settings, services=lambda _: [shop.service])
+    set_clocks(cluster, fixture.time + 5)
+    cluster.run(lambda _: scenario(cluster, shop))
+
+
+def set_clocks(cluster, time):
+    for number in range(len(cluster.machines)):
+        cluster.shift_wall_clock(number, time - cluster.wall_clock(number))
+
+
+async def start(cluster, *numbers):
+    for number in numbers:
+        cluster.start(number)
+    for number in numbers:
+        await cluster.machines[number].opened.wait()
+        await cluster[number].wait_ready(30)
+
+
+async def assert_work_continues(cluster, shop, fixture):
+    """What was unfinished is done, nothing else is done again, and new work survives a restart."""
+    node, numbers = cluster[0], range(len(cluster.machines))
+    shop.unblocked.set()
+    async with node.sync.lock("held-snapshot", wait=2 * workload.LOCK_TTL) as lease:
+        assert lease.token > fixture.fencing_token
+    for id in fixture.work("pending"):
+        assert await node.tasks.get(id, shop.ship).result(timeout=60) == Order(id)
+    unhandled = fixture.unhandled_events()
+    await cluster.wait_until(lambda: unhandled <= set(shop.handled), 60)
+
+    assert (await node.auth.accounts.authenticate("snapshot", workload.PASSWORD)).is_user
+    secret = await node.auth.accounts.create("new")
+    assert await node.auth.verify((await node.auth.issue("new", secret)).access_token)
+    await node.config.set("log.password", "new", secret=True)
+    await node.kv.bucket("orders", Order, durable=True).put("new", Order("new"))
+    placed = node.events.topic("order.placed", Order)
+    await placed.publish(Order("duplicate"), key="plain", id="plain-log")
+    await placed.publish(Order("new"), key="plain")
+    for id in ("new", *fixture.work(workload.BATCH[0])):  # The others are duplicates.
+        await (await node.tasks.enqueue(shop.ship, Order(id), id=id)).result(timeout=60)
+    await cluster.sleep(2)
+    assert set(shop.ran) == {"new", *fixture.work("pending")}
+    assert set(shop.handled) == {"new", *unhandled}
+    assert shop.ticks == []
+
+    def digests():
+        return {features_of(each).kernel.log.digest() for each in cluster.nodes}
+
+    await cluster.wait_until(lambda: len(digests()) == 1, 5, "equal state on all members")
+    cluster.check_invariants()
+
+    for number in numbers:
+        cluster.crash(number)
+    shop.ran.clear()
+    shop.handled.clear()
+    await cluster.sleep(1)
+    set_clocks(cluster, workload.DUE + 1)
+    await start(cluster, *numbers)
+    delayed = fixture.work("delayed")
+    await cluster.wait_until(lambda: shop.ticks and delayed <= {*shop.ran} & {*shop.handled}, 60)
+    await cluster.sleep(1)
+
+    assert (set(shop.ran), set(shop.handled), shop.ticks) == (delayed, delayed, [workload.DUE])
+    node = cluster[0]
+    assert node.config.get("log.password") == "new"
+    assert node.config.get("snapshot.password") == workload.PASSWORD
+    assert await node.kv.bucket("orders", Order, durable=True).get("new") == Order("new")
+
+
+def check_directory(fixture, settings=SETTINGS):
+    async def scenario(cluster, shop):
+        cluster.machines[0].memory_disk.restore(unpack(fixture.archive)[0])
+        await start(cluster, 0)
+        await fixture.assert_is_in(cluster[0])
+        await assert_work_continues(cluster, shop, fixture)
+
+    simulate(fixture, scenario, settings=settings)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_a_directory_opens(format):
+    check_directory(Fixture(format, "one"))
+
+
+@pytest.mark.parametrize("format", [4, 5, 6])
+def test_a_directory_that_still_has_data_of_the_format_before_opens(format):
+    check_directory(Fixture(format, "inherited"))
+
+
+@pytest.mark.parametrize("format", [1, 2, 3, 4])
+def test_a_directory_with_join_tokens_opens_with_its_secret(format, tmp_path, capsys):
+    from microos._cli import daemon
+
+    fixture = Fixture(format, "tokens")
+    fixture.write_to(tmp_path)
+    daemon.main(["secret", str(tmp_path)])
+
+    check_directory(fixture, SETTINGS.replace(secret=capsys.readouterr().out.strip()))
+
+
+@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize(
+    "first",
+    [
+        pytest.param(pair, marks=[] if pair == (1, 2) else pytest.mark.slow, id=f"n{pair[0]}-n{pair[1]}")
+        for pair in combinations(range(3), 2)
+    ],
+)
+def test_three_members_agree_whichever_two_start_first(format, first):
+    """Their snapshots differ, `n2` is behind, and the old leader has an uncommitted entry."""
+    fixture = Fixture(format, "three")
+
+    async def scenario(cluster, shop):
+        for machine, files in zip(cluster.machines, unpack(fixture.archive), strict=True):
+            machine.memory_disk.restore(files)
+        await start(cluster, *first)
+        await start(cluster, *{0, 1, 2}.difference(first))
+        for node in cluster.nodes:
+            await fixture.assert_is_in(node)
+        await assert_work_continues(cluster, shop, fixture)
+
+    simulate(fixture, scenario, members=3)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_a_new_cluster_restores_a_backup(format):
+    fixture = Fixture(format, "one")
+    del fixture.contents["locks"]  # Their holders lose them in a restore.
+
+    async def scenario(cluster, shop):
+        await start(cluster, 0)
+        await cluster[0].restore((SAVED / f"{format}/backup").read_bytes())
+        await fixture.assert_is_in(cluster[0])
+        await assert_work_continues(cluster, shop, fixture)
+
+    simulate(fixture, scenario)
