@@ -171,7 +171,7 @@ class EventCopier:
             await self._clock.sleep_until(next_at)
 
     async def stay_paused(self) -> None:
-        """Copy nothing, but convert an offset of format 5 before the operator changes the topics."""
+        """Copy nothing, but convert an offset of format 5 before an operator changes the topics."""
         while self._peering.topics:
             with suppress(MicroosError):
                 await self._offsets()

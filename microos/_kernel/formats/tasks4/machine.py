@@ -5,6 +5,7 @@ from heapq import heapify, heappop, heapreplace
 from math import inf
 
 import msgspec
+from msgspec.structs import astuple, replace
 
 from microos._base.encoding.codec import encode_in_order, encode_in_parts
 from microos._base.types import SessionId, pack_position
@@ -770,7 +771,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 task, session, self.uptime, is_declared=outcome.kind == "unfit"
             )
             review_at = (routing.review_at or self._next_review()) if declines.unfit else None
-            task.routing = msgspec.structs.replace(routing, declines=declines, review_at=review_at)
+            task.routing = replace(routing, declines=declines, review_at=review_at)
 
     def _next_review(self) -> float:
         """Return the next multiple of the interval, so that one command reviews many tasks."""
@@ -780,7 +781,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         """Fail a task whose arguments have fitted no worker for too long."""
         failed_reviews = task.routing.failed_reviews + self.workers.fits_nobody(task)
         if failed_reviews < REVIEWS_MAX:
-            task.routing = msgspec.structs.replace(
+            task.routing = replace(
                 task.routing, review_at=self._next_review(), failed_reviews=failed_reviews
             )
             self.tasks.put(key, task)
@@ -1006,7 +1007,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
 
-        advanced = msgspec.structs.replace(
+        advanced = replace(
             stored,
             spec=command.spec,
             cursor=command.cursor,
@@ -1022,7 +1023,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
         if command.spec.overlap == "skip" and self._is_unfinished(name, stored.last_run):
             overlapped = stored.overlapped + 1
-            self.schedules[name] = msgspec.structs.replace(advanced, overlapped=overlapped)
+            self.schedules[name] = replace(advanced, overlapped=overlapped)
             return "overlapped"
 
         run_id = self._unused_id(name, run)
@@ -1031,7 +1032,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         if verdict != "done":
             # The cursor stays, so that the tick can be tried again.
             return verdict if verdict in NO_ROOM else "full"
-        self.schedules[name] = msgspec.structs.replace(advanced, last_run=run_id)
+        self.schedules[name] = replace(advanced, last_run=run_id)
         return "done"
 
     def _make_room_for_schedule(self, name: str) -> bool:
@@ -1082,19 +1083,28 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
                 task.data = with_stable_names(task.data)
             records[key] = encode_task(task)
 
+        # A snapshot of format 3 lacks the statistics that a replay gathers, so they depend on where
+        # a member's snapshot was taken. All members must end up equal, and the statistics only
+        # describe workers that are gone, so we reset them.
         state = self.dump()
-        workers = {
-            session: _fields_before("machine", worker)
-            for session, worker in state.workers.workers.items()
-        }
+        workers = {}
+        for session, worker in state.workers.workers.items():
+            attempts = {
+                fence: replace(attempt, assigned_at=self.uptime)
+                for fence, attempt in worker.attempts.items()
+            }
+            reset = replace(worker, attempts=attempts, track_records={})
+            workers[session] = _fields_before("machine", reset)
+        turns = {name: replace(turn, assignments=0) for name, turn in state.workers.turns.items()}
+
         schedules = {
             name: _fields_before("machine", schedule) for name, schedule in state.schedules.items()
         }
         return encode_in_order(
             (
                 *_fields_before("tasks", state),
-                msgspec.structs.replace(state.tasks, records=records),
-                (workers, state.workers.turns, state.workers.stalled),
+                replace(state.tasks, records=records),
+                (workers, turns),
                 state.dependencies,
                 schedules,
             )
@@ -1102,7 +1112,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
 
 
 def _fields_before(name: str, struct: msgspec.Struct) -> tuple[object, ...]:
-    return msgspec.structs.astuple(struct)[: struct.__struct_fields__.index(name)]
+    return astuple(struct)[: struct.__struct_fields__.index(name)]
 
 
 def _undo_start(task: TaskRecord) -> None:
