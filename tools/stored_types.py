@@ -71,11 +71,15 @@ class Description:
         return self._describe(inspect.type_info(hint))
 
     def _describe(self, value: Any) -> Json:
+        # `typing` caches equal hints, so whether we see `A | B` or `B | A`, and 0 or 0.0,
+        # depends on what was imported first. Either must give the same description.
         match value:
             case inspect.Metadata():
                 return self._describe(value.type)
             case inspect.StructType():
                 return {"type": "Struct", "name": self._add_struct(value)}
+            case inspect.UnionType():
+                return {"type": "Union", "types": sorted(self._describe(value.types), key=repr)}
             case inspect.EnumType():
                 return {"type": "Literal", "values": [member.value for member in value.cls]}
             case inspect.NamedTupleType():
@@ -87,6 +91,8 @@ class Description:
                 return {"type": type(value).__name__.removesuffix("Type"), **described}
             case tuple():
                 return [self._describe(each) for each in value]
+            case float() if value.is_integer():
+                return int(value)
             case _:
                 return value
 

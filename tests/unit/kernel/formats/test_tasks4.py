@@ -6,7 +6,7 @@ Commands are written as plain arrays, so that they stay what those formats store
 import pytest
 from msgspec.msgpack import decode
 
-from microos._base.encoding.codec import Decoder, encode
+from microos._base.encoding.codec import Decoder, encode, encode_in_order
 from microos._base.types import pack_position
 from microos.errors import RemoteProtocolError
 from microos.raft.composite import CompositeStateMachine, StateMachineRestored
@@ -111,7 +111,7 @@ def test_a_member_with_a_snapshot_of_format_3_converts_to_the_same_state():
     for worker in workers.values():
         worker[3] = {fence: attempt[:4] for fence, attempt in worker[3].items()}
     state[6] = [workers, {name: turn[:2] for name, turn in turns.items()}]
-    restored = Member([system, encode((TASKS, -4, encode(state[:9])))])
+    restored = Member([system, encode((TASKS, -4, encode_in_order(state[:9])))])
 
     for member in (replayed, restored):
         member.batch(finish(0, fences[0], "succeeded"))
@@ -158,7 +158,7 @@ def test_an_error_of_format_3_keeps_its_class():
     member, fences = running(1)
     subclass = [["shop.errors:Orders.OutOfStock"], {}]
     cause = ["RejectedError", "", "none left", -1.0, None, None, subclass]
-    frame = [3, 0, None, *cause, [cause]]
+    frame = [3, 1, None, *cause, [cause]]
     member.batch(finish(0, fences[0], "rejected", "none left", encode(frame)))
     member.elect()
 
