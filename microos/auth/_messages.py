@@ -210,6 +210,8 @@ class IssueCode(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
     audit_context: AuditContext
     code: AuthorizationCode
+    is_dated: bool = True
+    """Whether the wall clock can expire the code too. In formats 1 and 2, only log time could."""
 
 
 class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
@@ -227,6 +229,8 @@ class ExchangeCode(msgspec.Struct, frozen=True, array_like=True, tag=9):
     refresh: Digest
     expires: Number = (1 << 62) - 1
     """When the login expires, as Unix time in milliseconds."""
+    is_dated: bool = True
+    """As in `IssueCode`, for the refresh token."""
 
 
 class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
@@ -237,6 +241,8 @@ class RefreshLogin(msgspec.Struct, frozen=True, array_like=True, tag=10):
     login: Name
     refresh: Digest
     next: Digest
+    is_dated: bool = True
+    """As in `IssueCode`, for the next refresh token."""
 
 
 class RevokeAccess(msgspec.Struct, frozen=True, array_like=True, tag=11):

@@ -342,7 +342,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand | ExpireCredentials, AuthRe
             del self.codes[next(iter(self.codes))]
         self.codes.pop(code.digest, None)  # Keep the codes ordered by expiry.
         self.codes[code.digest] = msgspec.structs.replace(
-            code, ends=now + CODE_TTL * SECOND, login="", issued=command.audit_context.time
+            code, ends=now + CODE_TTL * SECOND, login="", issued=_issue_time(command)
         )
         self._log(command, "log in", code.account, f"with {code.client}")
         return AuthCommandApplied()
@@ -403,7 +403,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand | ExpireCredentials, AuthRe
             refresh=command.refresh,
             ends=now + LOGIN_TTL * SECOND,  # In log time. Each refresh extends it.
             expires=command.expires,  # In Unix time. Nothing extends it.
-            refreshed=command.audit_context.time,
+            refreshed=_issue_time(command),
         )
         self.logins[login.id] = login
         return LoginGranted(login)
@@ -462,7 +462,7 @@ class AuthStateMachine(TypedStateMachine[AuthCommand | ExpireCredentials, AuthRe
             login,
             refresh=command.next,
             ends=now + LOGIN_TTL * SECOND,
-            refreshed=command.audit_context.time,
+            refreshed=_issue_time(command),
             previous=command.refresh,
             previous_ends=retry_deadline,
         )
@@ -582,6 +582,11 @@ class AuthStateMachine(TypedStateMachine[AuthCommand | ExpireCredentials, AuthRe
         _check_order(login.ends for login in self.logins.values())
         _check_order(self.revoked.values())
         assert not self.logins.keys() & self.revoked.keys()
+
+
+def _issue_time(command: IssueCode | ExchangeCode | RefreshLogin) -> int:
+    """Return the Unix time in milliseconds from which a code or a refresh token ages."""
+    return command.audit_context.time if command.is_dated else (1 << 62) - 1
 
 
 def _retired(key: SigningKey, log_time: int, unix_time_ms: int) -> SigningKey:

@@ -33,6 +33,9 @@ from microos.errors import LimitError, RejectedError, UnauthorizedError
 PLATFORM_PREFIX = "microos."
 """The prefix of platform topics, which are reserved for events published by microos itself."""
 
+_TASK_PREFIX = "microos.task."
+"""Format 2 delivered tasks on such topics. No wildcard matches them, as they hold the arguments."""
+
 DEAD_LETTER_SUFFIX = ".dlq"
 """Appended to a topic to form the name of its dead letter topic."""
 
@@ -257,7 +260,9 @@ def topic_matches(pattern: str, topic: str, positions: Mapping[str, int] | None 
         return False
     if topic.endswith(INTERNAL_SUFFIX):
         return False
-    if topic.startswith(PLATFORM_PREFIX) and not pattern.startswith(PLATFORM_PREFIX):
+    if topic.startswith(PLATFORM_PREFIX) and (
+        not pattern.startswith(PLATFORM_PREFIX) or topic.startswith(_TASK_PREFIX)
+    ):
         return False
     if topic.endswith(DEAD_LETTER_SUFFIX) and not pattern.endswith(DEAD_LETTER_SUFFIX):
         return False
