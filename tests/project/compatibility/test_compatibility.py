@@ -1,11 +1,11 @@
-"""This version reads the data directories, backups and messages of the previous minor release.
+"""This version reads the real data directories, the backups and the messages of earlier releases.
 
 A failure here means that a change breaks docs/reference/compatibility.md, so fix the code and leave
 the saved bytes alone. Deliberate changes to messages go into the release's `changes.toml`. Only
 the names of classes may be edited in `messages.json`.
 
-A release doesn't rewrite a directory that it takes over, so `0.6.0-from-0.5.0` is a directory of
-0.5.0 that 0.6.0 has opened and backed up, with the old messages that it may still contain.
+`0.6.0-from-0.5.0` is a directory of 0.5.0 that 0.6.0 has opened and backed up, with the old
+messages that it may still contain. `test_formats.py` covers every stored format in more depth.
 """
 
 import json
@@ -24,16 +24,18 @@ from microos._base.types import BootId
 from microos._kernel.net import wire
 from microos._kernel.storage import files
 from microos.blocking import Node
-from microos.errors import RejectedError, RemoteProtocolError
+from microos.errors import RemoteProtocolError
 from tests.project.compatibility.messages import describe, message_types
 from tests.support import saved_shop as shop
 
-SAVED = sorted(path for path in Path(__file__).parent.glob("[0-9]*") if path.is_dir())
+RELEASES = sorted(path for path in Path(__file__).parent.glob("[0-9]*") if path.is_dir())
 
-UNSUPPORTED = Path(__file__).with_name("0.5.0")
-"""The last release whose files must be rejected."""
-
-RELEASES = [path for path in SAVED if path != UNSUPPORTED]
+with_messages = pytest.mark.parametrize(
+    "release",
+    [path for path in RELEASES if (path / "messages.json").exists()],
+    ids=lambda path: path.name,
+)
+"""Leaves out the releases whose formats are converted, because today's types never read them."""
 
 
 class MessageChanges(msgspec.Struct, forbid_unknown_fields=True):
@@ -142,17 +144,6 @@ def test_a_new_cluster_restores_a_saved_backup(release: Path, tmp_path: Path) ->
         assert_has_the_saved_data(node, load(release / "cluster.json")["fencing_token"])
 
 
-@pytest.mark.slow
-def test_an_unsupported_backup_is_rejected_and_changes_nothing(tmp_path: Path) -> None:
-    with shop.open_node(tmp_path) as node:
-        node.config.set("log", "ours")
-
-        with pytest.raises(RejectedError, match=r"0\.5 or earlier.*one minor version at a time"):
-            node.restore((UNSUPPORTED / "backup").read_bytes(), timeout=shop.TIMEOUT)
-
-        assert node.config.read_latest("log").value == "ours"
-
-
 def extends(new: Any, old: Any) -> bool:
     """Return whether `new` equals `old` except for added keys and trailing items, at any depth."""
     if isinstance(new, dict) and isinstance(old, dict):
@@ -189,6 +180,7 @@ def incompatibility(kind: Any, saved: dict[str, Any], changes: MessageChanges) -
 
 
 @pytest.mark.slow
+@with_messages
 def test_saved_messages_keep_their_meaning_and_their_encoding(release: Path) -> None:
     file = release / "changes.toml"
     text = file.read_text(encoding="utf-8") if file.exists() else ""
@@ -205,6 +197,7 @@ def test_saved_messages_keep_their_meaning_and_their_encoding(release: Path) -> 
     assert changes.removed.isdisjoint(message_types())
 
 
+@with_messages
 def test_saved_packets_are_accepted_unless_the_protocol_version_has_changed(release: Path) -> None:
     saved = {name: bytes.fromhex(data) for name, data in load(release / "packets.json").items()}
     datagram = wire.Datagram(BootId(8), 9, shop.DATAGRAM_PAYLOAD)

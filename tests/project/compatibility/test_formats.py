@@ -9,7 +9,10 @@ from itertools import combinations
 from pathlib import Path
 
 import pytest
+import trio
 
+import microos
+from microos._cli import daemon
 from microos._kernel.storage.files import FORMAT
 from microos._node.internals import features_of
 from microos.settings import Settings
@@ -153,8 +156,6 @@ def test_a_directory_that_still_has_data_of_the_format_before_opens(format):
 
 @pytest.mark.parametrize("format", [1, 2, 3, 4])
 def test_a_directory_with_join_tokens_opens_with_its_secret(format, tmp_path, capsys):
-    from microos._cli import daemon
-
     fixture = Fixture(format, "tokens")
     fixture.write_to(tmp_path)
     daemon.main(["secret", str(tmp_path)])
@@ -162,28 +163,55 @@ def test_a_directory_with_join_tokens_opens_with_its_secret(format, tmp_path, ca
     check_directory(fixture, SETTINGS.replace(secret=capsys.readouterr().out.strip()))
 
 
-@pytest.mark.parametrize("format", FORMATS)
-@pytest.mark.parametrize(
-    "first",
-    [
-        pytest.param(pair, marks=[] if pair == (1, 2) else pytest.mark.slow, id=f"n{pair[0]}-n{pair[1]}")
-        for pair in combinations(range(3), 2)
-    ],
-)
-def test_three_members_agree_whichever_two_start_first(format, first):
+async def start_three(cluster, fixture, first):
     """Their snapshots differ, `n2` is behind, and the old leader has an uncommitted entry."""
+    for machine, files in zip(cluster.machines, unpack(fixture.archive), strict=True):
+        machine.memory_disk.restore(files)
+    await start(cluster, *first)
+    await start(cluster, *{0, 1, 2}.difference(first))
+    for node in cluster.nodes:
+        await fixture.assert_is_in(node)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_three_members_that_were_stopped_together_open(format):
+    fixture = Fixture(format, "three")
+    simulate(fixture, lambda cluster, _: start_three(cluster, fixture, (1, 2)), members=3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize("first", list(combinations(range(3), 2)), ids=str)
+def test_three_members_continue_whichever_two_start_first(format, first):
     fixture = Fixture(format, "three")
 
     async def scenario(cluster, shop):
-        for machine, files in zip(cluster.machines, unpack(fixture.archive), strict=True):
-            machine.memory_disk.restore(files)
-        await start(cluster, *first)
-        await start(cluster, *{0, 1, 2}.difference(first))
-        for node in cluster.nodes:
-            await fixture.assert_is_in(node)
+        await start_three(cluster, fixture, first)
         await assert_work_continues(cluster, shop, fixture)
 
     simulate(fixture, scenario, members=3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("format", FORMATS)
+def test_a_real_node_opens_a_directory_years_later_at_another_address(format, tmp_path):
+    fixture, shop = Fixture(format, "one"), Shop()
+    fixture.write_to(tmp_path)
+    settings = SETTINGS.replace(name="n0", data_dir=tmp_path)
+
+    async def main():
+        shop.unblocked.set()
+        async with microos.open(shop.service, settings=settings) as node:
+            await node.wait_ready(60)
+            found = await workload.read_contents(node, fixture.stages)
+            for part in ("config", "accounts", "rules", "filler events"):
+                assert found[part] == fixture.contents[part], part
+            for id in unfinished:
+                assert await node.tasks.get(id, shop.ship).result(timeout=60) == Order(id)
+
+    unfinished = fixture.work("pending") | fixture.work("delayed")
+    trio.run(main)
+    assert set(shop.ran) == unfinished
 
 
 @pytest.mark.parametrize("format", FORMATS)
