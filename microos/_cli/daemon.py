@@ -3,8 +3,8 @@
 Settings come from a file, the environment and the command line, and all invalid settings are
 reported together. SIGTERM and SIGINT shut the node down gracefully, a second signal aborts the
 handover, and `microos leave` decommissions the node. After a shutdown, the exit code is 0 unless
-the node failed to hand over data that another node could have accepted. `microos-node recover` is
-implemented in `recover.py`, and `microos run` (`run.py`) shares the options and the main loop.
+the node failed to hand over data that another node could have accepted. The subcommands are in
+`recover.py` and `old_secret.py`, and `microos run` (`run.py`) shares the options and the main loop.
 """
 
 import argparse
@@ -58,6 +58,7 @@ DEFAULT_BIND = ":7946"
 EXAMPLES = """\
 commands:
   recover               recover a cluster that has lost a majority of its voters
+  secret                print the secret of a cluster that had join tokens
 
 examples:
   microos-node                                    # start a single-node cluster
@@ -82,7 +83,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if arguments is None:
         arguments = sys.argv[1:]
 
-    # `recover` has a parser of its own, which gets all arguments but the subcommand itself.
+    # A subcommand has a parser of its own, which gets all arguments but the subcommand itself.
+    if list(arguments[:1]) == ["secret"]:
+        from microos._cli import old_secret
+
+        sys.exit(old_secret.main(arguments[1:]))
     index = _find_subcommand(arguments, "recover")
     if index is not None:
         from microos._cli import recover  # Deferred because importing trio is slow.
@@ -170,7 +175,9 @@ def parser() -> argparse.ArgumentParser:
     """Return the argument parser of `microos-node`."""
     parser = OptionParser(
         prog="microos-node",
-        usage="%(prog)s [OPTIONS]\n       %(prog)s recover [OPTIONS]",
+        usage="%(prog)s [OPTIONS]\n"
+        "       %(prog)s recover [OPTIONS]\n"
+        "       %(prog)s secret DIRECTORY",
         description="Run a microos cluster node until it is stopped.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,

@@ -45,6 +45,7 @@ from microos._cli.supervisor import Supervisor, Worker, WorkerLink, describe_exi
 from microos._cli.usage import OptionParser
 from microos._hosting.servers.app_server import AppServer
 from microos._hosting.servers.detection import declare_server
+from microos._kernel.formats.secured import UNSECURED
 from microos._kernel.net.local import DEV_ADDRESS_FILE
 from microos.auth._new_secret import generate_secret
 from microos.errors import MicroosError, SettingsError, UnavailableError
@@ -54,6 +55,8 @@ from microos.settings import Settings
 from microos.settings._settings import tune
 
 PROGRAM = "microos dev"
+DATA_DIRECTORY = DEV_ADDRESS_FILE.with_name("data")
+SECRET_FILE = DEV_ADDRESS_FILE.with_name("secret")
 HOST = "127.0.0.1"
 CONSOLE_PORT = 7980
 
@@ -234,7 +237,7 @@ def _lock_project() -> None:
 
 def _project_secret() -> str:
     """Return the project's cluster secret, which is generated once because it encrypts the data."""
-    path = DEV_ADDRESS_FILE.with_name("secret")
+    path = SECRET_FILE
     try:
         path.touch(0o600)
         if not path.stat().st_size:
@@ -242,6 +245,13 @@ def _project_secret() -> str:
         return bare_secret(read_bytes(path, limits.SECRET_INPUT_MAX, "it"), "it")
     except (OSError, ValueError) as error:
         raise SettingsError([f"cannot keep the cluster secret in {path}: {error}"]) from error
+
+
+def _give_up_project_secret() -> None:
+    """Let the data open without the generated secret, since the project no longer asks for it."""
+    if SECRET_FILE.exists():
+        with suppress(OSError):  # Either there is no data, or the node reports the problem.
+            (DATA_DIRECTORY / UNSECURED).touch(0o600)
 
 
 def _free_port(preferred: int) -> int:
@@ -360,7 +370,7 @@ class _DevSupervisor(Supervisor):
             bind=self._address,
             seeds=(),
             bootstrap="solo",
-            data_dir=DEV_ADDRESS_FILE.parent / "data",
+            data_dir=DATA_DIRECTORY,
             client=False,
             raft={"voters": 1},
             ring={"participate": True},
@@ -389,8 +399,11 @@ class _DevSupervisor(Supervisor):
         os.environ.setdefault("MICROOS_CLUSTER", "local")  # The other commands' default.
         os.environ.setdefault("MICROOS_SHUTDOWN__GRACE_PERIOD", str(GRACE_PERIOD))
         os.environ["PYTHONUNBUFFERED"] = "1"
-        if read_project().secret and Settings.load().secret is None:
-            os.environ["MICROOS_SECRET"] = _project_secret()
+        if Settings.load().secret is None:
+            if read_project().secret:
+                os.environ["MICROOS_SECRET"] = _project_secret()
+            else:
+                _give_up_project_secret()
         if Path("src").is_dir():
             sys.path.append(str(Path("src").absolute()))  # Spawned processes inherit the path.
 
