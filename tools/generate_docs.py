@@ -20,7 +20,7 @@ import catalogs
 import evidence
 import signatures
 from microos._cli import daemon as node
-from microos._cli import dev, recover, run
+from microos._cli import dev, old_secret, recover, run
 from microos._cli.commands import cli
 from microos._cli.runners import RUNNERS
 
@@ -119,6 +119,7 @@ def command_manual() -> str:
     """Return the text of docs/reference/cli.md."""
     sections = ["## microos-node", *program_section(node.parser())]
     sections += ["## microos-node recover", *program_section(recover.parser())]
+    sections += ["## microos-node secret", *program_section(old_secret.parser())]
     sections += ["## microos run", *program_section(run.parser())]
     sections += ["## microos dev", *program_section(dev.parser())]
     shared = [option for p in cli.commands["overview"].params if (option := option_of(p))]

@@ -87,7 +87,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if list(arguments[:1]) == ["secret"]:
         from microos._cli import old_secret
 
-        sys.exit(old_secret.main(arguments[1:]))
+        if code := old_secret.main(arguments[1:]):
+            sys.exit(code)
+        return
     index = _find_subcommand(arguments, "recover")
     if index is not None:
         from microos._cli import recover  # Deferred because importing trio is slow.

@@ -34,7 +34,12 @@ def commands(name: str, command: click.Command) -> Iterator[str]:
 
 NAMES = {
     "reference/settings.md": [*setting_types(Settings)],
-    "reference/cli.md": ["microos-node", "microos-node recover", *commands("microos", cli)],
+    "reference/cli.md": [
+        "microos-node",
+        "microos-node recover",
+        "microos-node secret",
+        *commands("microos", cli),
+    ],
     "reference/error-catalog.md": [name for name in errors.__all__ if name.endswith("Error")],
 }
 

@@ -8,15 +8,13 @@ no longer includes are encrypted again.
 Format 4's own rules assign its tasks, until the first new leader converts them (`tasks4/`).
 """
 
-from contextlib import suppress
-
 import msgspec
 from msgspec.structs import replace
 
 from microos._base.encoding.codec import Decoder, encode
 from microos._kernel.formats.join_tokens import Registry
 from microos._kernel.formats.step import Part, Parts, Step, in_config_command, in_config_state
-from microos.errors import RemoteProtocolError
+from microos._kernel.formats.untrusted_clients import AccountHashes, GroupOwners
 from microos.raft.entry import CommandStamp, LogCommand
 from microos.raft.sessions import (
     CloseSessions,
@@ -27,7 +25,7 @@ from microos.raft.sessions import (
     decode_system_command,
 )
 
-_SYSTEM, _CONFIG, _REGISTRY, _ROSTER, _TASKS = 0, 2, 7, 11, 13
+_SYSTEM, _CONFIG, _GROUPS, _ACCOUNTS, _REGISTRY, _ROSTER, _TASKS = 0, 2, 4, 6, 7, 11, 13
 
 _UNDER_RULES_OF_FORMAT_4 = -4
 _NO_PART = Part(0, b"")
@@ -54,6 +52,9 @@ class Conversion(Step):
         self._registry = Registry(self.format, parts.pop(_REGISTRY, _NO_PART).data)
         self._note_dropped()
         parts.pop(_ROSTER, None)
+        self._hashes = AccountHashes(parts.get(_ACCOUNTS, _NO_PART).data)
+        groups = parts.get(_GROUPS, _NO_PART).data
+        self._owners = GroupOwners(self.format, groups, self._sessions.infos)
 
         if config := parts.get(_CONFIG):
             parts[_CONFIG] = config._replace(data=in_config_state(config.data, self._protect))
@@ -65,18 +66,22 @@ class Conversion(Step):
         return parts
 
     def command(self, command: LogCommand, stamp: CommandStamp) -> LogCommand:
-        # A retry, or a command whose session had ended, has reached no state machine.
-        is_applied = self._admit(command)
-        number = command.state_machine
-        if number == _SYSTEM and is_applied:
-            self._follow_sessions(command, stamp)
-        elif number == _CONFIG:
-            return replace(command, body=in_config_command(command.body, self._protect))
-        elif number == _REGISTRY and is_applied:
+        # A retry, or a command whose session had ended, has reached no state machine, and won't.
+        is_applied = self._admit(command) and command.body != b""
+        number, body = command.state_machine, command.body
+        if number == _REGISTRY and is_applied:
             return self._convert_registration(command, stamp)
-        elif number in (_REGISTRY, _ROSTER):
-            return replace(command, body=b"")
-        return command
+        if number in (_REGISTRY, _ROSTER):
+            body = b""
+        elif number == _CONFIG:
+            body = in_config_command(body, self._protect)
+        elif number == _SYSTEM and is_applied:
+            self._follow_sessions(command, stamp)
+        elif number == _ACCOUNTS and is_applied:
+            body = self._hashes.convert(body)
+        elif number == _GROUPS and is_applied:
+            body = self._owners.convert(body, command.session, stamp.index)
+        return replace(command, body=body)
 
     def _protect(self, ciphertext: bytes, context: tuple[str, ...]) -> bytes:
         if not self.keys.is_exposed(ciphertext):
@@ -92,22 +97,23 @@ class Conversion(Step):
         return True
 
     def _follow_sessions(self, command: LogCommand, stamp: CommandStamp) -> None:
-        with suppress(RemoteProtocolError):  # An earlier step may have dropped the command.
-            match body := decode_system_command(command.body):
-                case OpenSession():
-                    self._sessions.open(body, stamp)
-                case CloseSessions() if command.session != 0:
-                    self._sessions.end(body.sessions)
-                case ExpireSessions():
-                    self._sessions.end(body.sessions)
+        match body := decode_system_command(command.body):
+            case OpenSession():
+                self._sessions.open(body, stamp)
+            case CloseSessions() if command.session != 0:
+                self._sessions.end(body.sessions)
+            case ExpireSessions():
+                self._sessions.end(body.sessions)
 
     def _convert_registration(self, command: LogCommand, stamp: CommandStamp) -> LogCommand:
-        is_accepted = self._registry.apply(command.body, stamp.time)
+        if not self._registry.apply(command.body, stamp.time):
+            return replace(command, body=b"")
         self._note_dropped()
+        self._owners.follow(self._registry)
         # Every accepted command ended them, in case a revoked machine had opened one since.
         sessions = self._sessions.infos.items()
         ended = tuple(id for id, info in sessions if self._registry.is_revoked(info.node_id))
-        if not is_accepted or not ended:
+        if not ended:
             return replace(command, body=b"")
         self._sessions.end(ended)
         return replace(command, state_machine=_SYSTEM, body=encode(ExpireSessions(ended)))

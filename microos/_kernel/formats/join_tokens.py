@@ -116,6 +116,11 @@ _decode_command: Decoder[_Command] = Decoder(_Command)
 _decode_state: Decoder[_State] = Decoder(_State)
 
 
+def machine_of(node_id: str) -> str:
+    """Return the ID under which a node is registered. A client's ends with that of its machine."""
+    return node_id[16:] if node_id[15:16] == "-" else node_id
+
+
 class Registry:
     """The admitted machines, starting from a snapshot's part, which may be empty."""
 
@@ -129,9 +134,11 @@ class Registry:
         """Whether a cluster with a plain secret was registering its members, without tokens."""
 
     def is_revoked(self, node_id: str) -> bool:
-        """Return whether a node is revoked. A client's node ID ends with the ID of its machine."""
-        machine = self.machines.get(node_id[16:] if node_id[15:16] == "-" else node_id)
+        machine = self.machines.get(machine_of(node_id))
         return machine is not None and machine.revoked != 0
+
+    def is_admitted(self, node_id: str) -> bool:
+        return machine_of(node_id) in self.machines and not self.is_revoked(node_id)
 
     def apply(self, body: bytes, now: int) -> bool:
         """Apply a well-formed command at a log time, and return whether it was accepted."""
