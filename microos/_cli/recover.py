@@ -16,6 +16,7 @@ from microos._cli.usage import OptionParser
 from microos._kernel.formation.recovery import RecoveryReport
 from microos._node.startup.recover import recover
 from microos.errors import MicroosError, SettingsError
+from microos.settings import Settings
 
 PROGRAM = "microos-node recover"
 
@@ -97,12 +98,18 @@ def main(arguments: Sequence[str]) -> int:
 
 def _show_log(directory: Path) -> None:
     """Print the state of the Raft log, without changing it."""
-    report = trio.run(partial(recover, directory, confirmed=False))
+    report = trio.run(partial(recover, directory, confirmed=False, secret=_secret()))
     _print_lines(_describe_log(report))
 
 
 def _recover_from(directory: Path) -> RecoveryReport:
-    return trio.run(partial(recover, directory, confirmed=True))
+    return trio.run(partial(recover, directory, confirmed=True, secret=_secret()))
+
+
+def _secret() -> str | None:
+    """Return MICROOS_SECRET, validated as a node would."""
+    secret = os.environ.get("MICROOS_SECRET")
+    return Settings.local(secret=secret).secret if secret else None
 
 
 def _ask_for_confirmation() -> None:
@@ -126,6 +133,8 @@ def _describe_log(report: RecoveryReport) -> Iterator[str]:
         yield f"Everything up to that index is salvaged. Later entries{known} are lost."
     for events in report.lost_events:
         yield f"Lost, unless another survivor has a copy: {events}."
+    for what in report.not_converted:
+        yield f"Not converted from the earlier format: {what}."
     if report.unconfirmed:
         yield (
             f"The last {report.unconfirmed} log entries are retained, although they may be "

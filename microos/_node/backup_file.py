@@ -9,15 +9,21 @@ check.
 """
 
 from collections.abc import Collection
-from typing import Annotated
+from contextlib import suppress
+from typing import Annotated, Any
 
 import msgspec
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode
 from microos._base.security.keyring import DecryptionError, Keyring
-from microos._kernel.storage.files import require_readable_format
-from microos._kernel.storage.snapshot import MAGIC, decode_snapshot, encode_snapshot
+from microos._kernel.storage.files import FORMAT, require_readable_format
+from microos._kernel.storage.snapshot import (
+    MAGIC,
+    decode_snapshot,
+    encode_snapshot,
+    snapshot_version,
+)
 from microos._peering.state_machine import PeeringStateMachine
 from microos.auth._state_machine import AuthStateMachine
 from microos.config._state_machine import ConfigStateMachine
@@ -27,8 +33,9 @@ from microos.event._log.closed import ClosedChunk
 from microos.event._log.state_machine import EventStateMachine
 from microos.kv._durable.state_machine import DurableNames, DurableStateMachine
 from microos.kv._engines.primaries import TimelineStateMachine
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import SnapshotMark
-from microos.raft.state_machine import StateMachine
+from microos.raft.state_machine import TypedStateMachine
 from microos.task._queue.audit import TaskAuditStateMachine
 from microos.task._queue.state_machine import TaskStateMachine
 
@@ -78,7 +85,7 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True):
     state: Annotated[int, msgspec.Meta(ge=0)]
     """The number of state machine chunks. The remaining chunks are event files."""
     format: int = 0
-    """The format version, which backups share with data directories. It is 0 if unknown."""
+    """The version that backups share with data directories, or 0 in formats 1 and 2."""
     cluster_id: Annotated[str, msgspec.Meta(max_length=limits.NAME_LENGTH)] = ""
     """The ID of the cluster that was backed up, in hexadecimal. Format 5 didn't record it."""
     lacks: tuple[str, ...] | None = None
@@ -109,13 +116,15 @@ class BackupFile(msgspec.Struct, frozen=True):
     """The snapshot of the state machines."""
     files: dict[str, bytes]
     """The contents of each `EventFile`, by its name."""
+    dropped: tuple[str, ...] = ()
+    """What the file holds, but the conversion from its format has left out."""
 
 
 _decode_header: Decoder[BackupHeader] = Decoder(BackupHeader)
 _decode_file: Decoder[EventFile] = Decoder(EventFile)
 
 
-def empty_state() -> list[StateMachine]:
+def empty_state() -> list[TypedStateMachine[Any, Any, Any]]:
     """Return a new instance of each state machine that a backup may contain."""
     return [
         *(each() for each in _ON_EVERY_NODE),
@@ -156,17 +165,34 @@ def decode_backup(data: bytes, keyring: Keyring | None, allow_unauthenticated: b
     elif keyring is None:
         raise DecryptionError(_PROBLEMS["encrypted"])
     else:
-        try:
-            data = keyring.decrypt_value(data, _CONTEXT)
-        except DecryptionError as error:
-            raise DecryptionError(_PROBLEMS[error.reason]) from error
+        data = _decrypt(data, keyring)
     mark, (first, *chunks) = decode_snapshot(data, "the backup")
     header = _decode_header(first)
-    require_readable_format(
-        header.format,
-        "the file",
-        remedy="restore it with the release that created it, upgrade that cluster one minor "
-        "version at a time, and take a new backup",
-    )
+    format = header.format or snapshot_version(data)
+    require_readable_format(format, "the file")
     files = {each.name: each.data for each in map(_decode_file, chunks[header.state :])}
-    return BackupFile(mark, header, chunks[: header.state], files)
+    file = BackupFile(mark, header, chunks[: header.state], files)
+    return file if format == FORMAT else _converted(file, format, keyring)
+
+
+def _decrypt(data: bytes, keyring: Keyring) -> bytes:
+    try:
+        return keyring.decrypt_value(data, _CONTEXT)
+    except DecryptionError as error:
+        with suppress(DecryptionError):
+            return keyring.decrypt_value(data, None)  # Format 1 had no contexts.
+        raise DecryptionError(_PROBLEMS[error.reason]) from error
+
+
+def _converted(file: BackupFile, format: int, keyring: Keyring | None) -> BackupFile:
+    from microos._kernel.formats.convert import Converter
+    from microos._kernel.formats.step import StoredKeys
+
+    keys = StoredKeys("", ()) if keyring is None else StoredKeys(keyring.label, keyring.keys)
+    converter = Converter(format, keys)
+    chunks = list(converter.snapshot(file.chunks))
+    if format == 1:
+        # It had neither tasks nor durable buckets, so the backup doesn't lack them: there are none.
+        numbers = (*BUCKET_STATE_MACHINES, TaskStateMachine.number)
+        chunks += CompositeStateMachine(1, empty_state()).snapshot_only(numbers)
+    return msgspec.structs.replace(file, chunks=chunks, dropped=converter.finish())

@@ -220,6 +220,11 @@ class TypedStateMachine[C, R, S](ABC):
     def restore(self, data: bytes) -> None:
         self.load(self._decode_state(data) if data else self._empty_state())
 
+    @classmethod
+    def decode_command(cls, data: bytes) -> C:
+        """Decode a command, or raise `RemoteProtocolError` if `apply` would call it malformed."""
+        return cls._decode_command(data)
+
     # Result decoding, used on the node that submitted the command.
 
     @classmethod

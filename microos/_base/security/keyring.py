@@ -142,6 +142,15 @@ class Keyring:
         """The cached datagram ciphers, by key ID and sender."""
         assert 0 < len(self._keys) == len(keys) <= limits.KEYS_MAX
 
+    @property
+    def keys(self) -> tuple[bytes, ...]:
+        """The keys, primary key first."""
+        return tuple(self._keys.values())
+
+    @property
+    def label(self) -> str:
+        return self._salt.decode()
+
     def __repr__(self) -> str:
         return (
             f"<Keyring encrypts with {self.primary_id}, accepts {', '.join(map(str, self._keys))}>"

@@ -73,6 +73,8 @@ class RecoveryReport(msgspec.Struct, frozen=True):
     """Whether the log's last records are known to be gone."""
     lost_events: tuple[str, ...] = ()
     """A description of each file of events that is damaged or missing."""
+    not_converted: tuple[str, ...] = ()
+    """What the conversion from an earlier format leaves out."""
 
 
 async def rebuild_state(

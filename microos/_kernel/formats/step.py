@@ -81,8 +81,10 @@ class StoredKeys:
 class Step:
     """Converts one format to the next. An instance serves one snapshot and the log after it."""
 
-    def __init__(self, keys: StoredKeys) -> None:
+    def __init__(self, keys: StoredKeys, format: int = 4) -> None:
         self.keys = keys
+        self.format = format
+        """The format that the conversion has started from, which may be an earlier one."""
         self.dropped: set[str] = set()
         """What the next format has no place for, in words. The operator is told of each."""
 
@@ -115,7 +117,7 @@ def in_config_state(data: bytes, change: Change) -> bytes:
     if _SEALED.encode() not in data:
         return data
     state = _decode(data)
-    documents, _audit, earlier = state
+    documents, _audit, earlier, *_ = state
     for item in (*documents, *earlier):
         namespace, name, document, *_ = item
         item[2] = _in_encoded(document, _context(namespace, name), change)

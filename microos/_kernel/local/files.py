@@ -28,7 +28,6 @@ from microos._kernel.local.runtime import Runtime
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import (
     FIRST_STATE,
-    FORMAT,
     RECOVERY_ADVICE,
     CorruptionError,
     DirectoryIdentity,
@@ -65,6 +64,7 @@ from microos.raft.entry import (
 from microos.raft.state_machine import StateMachine
 
 if TYPE_CHECKING:
+    from microos._kernel.formats.directory import StoredLog
     from microos._kernel.storage.wal import WriteAheadLog
     from microos.raft.log import RaftLog
 
@@ -122,9 +122,6 @@ class NodeFiles:
                 "different data directory",
                 reason="foreign",
             )
-        if identity.format != FORMAT:
-            # The earlier release would misread what we are about to write, so keep it out.
-            await save_identity(runtime.disk, identity)
         if identity.label is None:  # `microos-node recover` has rebuilt the identity from the log.
             identity = msgspec.structs.replace(identity, label=label)
             await save_identity(runtime.disk, identity)
@@ -160,6 +157,32 @@ class NodeFiles:
         if not log.snapshot and (number := await last_quarantine(self._disk)):
             self.quarantined = f"an earlier run has set it aside as quarantine-{number}-*"
         return log
+
+    async def read_log(self) -> StoredLog | None:
+        """Return the log that `recover` would open, or None if it would be empty.
+
+        This leaves the directory usable for the release that has written it.
+
+        Raises:
+            CorruptionError: If the log is corrupt.
+        """
+        from microos._kernel.formats.directory import StoredLog  # See `_open_log`.
+        from microos._kernel.storage.wal import read_log
+
+        if not self.identity.cluster:
+            return None
+        cluster = await self._load_cluster()
+        await self._raise_if_log_removed()
+        await self._archive_older_epoch(cluster)
+        loaded, _ = await read_log(self._disk, self.identity)
+        if (mark := loaded.mark) is not None:
+            entries = [entry for entry in loaded.entries if entry.index > mark.index]
+            snapshot = await read_snapshot(self._disk, mark)
+            return StoredLog(mark, snapshot, entries, loaded.hard_state)
+        if self.identity.node_id not in cluster.voters:
+            return None
+        mark, snapshot = await self._first_state(cluster)
+        return StoredLog(mark, snapshot, (), _first_hard_state(mark))
 
     async def _raise_if_log_removed(self) -> None:
         with wrap_os_errors("the data directory"):
@@ -257,15 +280,10 @@ class NodeFiles:
     async def _open_log(self, cluster: InitialCluster) -> OpenLog:
         """Open the log, seeding a new one with a snapshot if this node is an initial voter."""
         # Every node has these files, but a client has no log and needn't load the code for one.
-        from microos._kernel.storage.wal import WriteAheadLog, archive_older_epoch
+        from microos._kernel.storage.wal import WriteAheadLog
         from microos.raft.log import RaftLog
 
-        is_later_epoch = cluster.epoch > 1  # This isn't the cluster's first log.
-        if is_later_epoch:
-            with wrap_os_errors(FIRST_STATE):
-                has_first_state = FIRST_STATE in await self._disk.names()
-            is_founder = has_first_state and self.identity.node_id in cluster.voters
-            await archive_older_epoch(self._disk, self.identity, is_founder=is_founder)
+        await self._archive_older_epoch(cluster)
         wal, loaded = await WriteAheadLog.open(self._disk, self.identity)
         if self.identity.is_log_pending:
             await self._record_creation(wal)
@@ -287,13 +305,22 @@ class NodeFiles:
 
         # The group is new. All initial voters start from the same snapshot, without a leader.
         mark, snapshot = await self._first_state(cluster)
-        hard_state = HardState(term=Term(1), vote=NodeId(""), commit=mark.index)
+        hard_state = _first_hard_state(mark)
         await self._begin(wal, hard_state, mark, snapshot)
-        if is_later_epoch:
+        if cluster.epoch > 1:
             # The log now has its own copy of the state that `begin_epoch` saved.
             with wrap_os_errors(FIRST_STATE):
                 await self._disk.remove(FIRST_STATE)
         return OpenLog(cluster.epoch, wal, RaftLog(loaded.entries, mark), hard_state, snapshot)
+
+    async def _archive_older_epoch(self, cluster: InitialCluster) -> None:
+        from microos._kernel.storage.wal import archive_older_epoch  # See `_open_log`.
+
+        if cluster.epoch > 1:  # This isn't the cluster's first log.
+            with wrap_os_errors(FIRST_STATE):
+                has_first_state = FIRST_STATE in await self._disk.names()
+            is_founder = has_first_state and self.identity.node_id in cluster.voters
+            await archive_older_epoch(self._disk, self.identity, is_founder=is_founder)
 
     async def _record_creation(self, wal: WriteAheadLog) -> None:
         """Record that the log exists, before it holds any vote or entry. On error, close it."""
@@ -327,6 +354,10 @@ class NodeFiles:
         state_machines = CompositeStateMachine(cluster.epoch, ())
         state_machines.begin(mark)
         return mark, tuple(state_machines.snapshot())
+
+
+def _first_hard_state(mark: SnapshotMark) -> HardState:
+    return HardState(term=Term(1), vote=NodeId(""), commit=mark.index)
 
 
 def _new_identity(

@@ -56,13 +56,10 @@ RECOVERY_ADVICE = (
 
 SMALL_MAX = 4 * limits.MIB
 FORMAT = 7
-"""The version of data directories and backups. Raising it keeps earlier releases out of them."""
+"""The version of data directories and backups. Raising it keeps earlier releases out of them.
 
-READABLE_FORMATS = range(5, FORMAT + 1)
-"""The formats of the directories and backups that this release opens.
-
-A release that takes a directory over raises its format, but rewrites neither its log nor its state.
-So a directory may contain entries, snapshots and values of format 4 and of every later one.
+Every earlier format is converted (`_kernel/formats`). The entries, snapshots and values of formats
+5 and 6 need no change for that, nor did those of format 4 that such a directory has inherited.
 """
 
 _NUMBERS_AND_SUFFIXES = re.compile(r"[0-9a-f]{16}(-[0-9a-f]{16})?(\.(wal|snap|broken))?(\.new)?")
@@ -135,22 +132,16 @@ def parse_identity(data: bytes) -> DirectoryIdentity:
             file=IDENTITY,
         ) from error
 
-    require_readable_format(
-        identity.format,
-        "the data directory",
-        remedy="run the release that last used it and upgrade one minor version at a time, or use "
-        "an empty data directory",
-    )
+    require_readable_format(identity.format, "the data directory")
     return identity
 
 
-def require_readable_format(format: int, what: str, *, remedy: str) -> None:
+def require_readable_format(format: int, what: str) -> None:
     """Raise `StorageError` with reason `foreign` unless this release reads a format version."""
-    if format not in READABLE_FORMATS:
-        origin = "a later release" if format > FORMAT else "microos 0.5 or earlier"
+    if not 1 <= format <= FORMAT:
         raise StorageError(
-            f"{what} is from {origin} (format version {format}), but this release only reads "
-            f"versions {READABLE_FORMATS[0]} to {FORMAT}; {remedy}",
+            f"{what} is from a later release (format version {format}), but this release only "
+            f"reads versions 1 to {FORMAT}; run that release, or a later one",
             reason="foreign",
         )
 

@@ -8,7 +8,7 @@ All integers are little-endian. The header comes first:
 | offset | size | field |
 |---|---|---|
 | 0 | 8 | magic `MICROSNP` |
-| 8 | 2 | version, 2 |
+| 8 | 2 | version, 2; format 1 has the same layout under version 1 |
 | 10 | 2 | header size, 32 |
 | 12 | 4 | zero |
 | 16 | 8 | index |
@@ -117,6 +117,11 @@ def decode_snapshot(data: bytes, name: str = "snapshot") -> tuple[SnapshotMark, 
     if mark.index != index_in_header:
         raise _corruption_error(name, HEAD_SIZE, f"the mark for index {index_in_header}")
     return mark, tuple(payloads[1:])
+
+
+def snapshot_version(data: bytes) -> int:
+    """Return the version of a file that `decode_snapshot` has accepted."""
+    return int(_HEAD.unpack_from(data)[1])
 
 
 def repair_padding(data: bytes) -> bytes:
@@ -257,10 +262,10 @@ def _parse_header(data: bytes, name: str) -> int:
     magic, version, header_size, _, index, _ = _HEAD.unpack(head)
     if magic != MAGIC or header_size != HEAD_SIZE:
         raise _corruption_error(name, 0, "a snapshot header")
-    if version != VERSION:
+    if not 1 <= version <= VERSION:
         raise CorruptionError(
             f"{name} uses format version {version}, but this release of microos only supports "
-            f"version {VERSION}; run the release that created the file",
+            f"versions 1 to {VERSION}; run the release that created the file",
             reason="foreign",
         )
     return int(index)

@@ -1,6 +1,7 @@
 """Builds and runs a node in any runtime. The simulator enters here, with one of its own.
 
-1. `open_local_node` reads the node's identity and its Raft log, and binds its ports.
+1. `open_local_node` reads the node's identity and its Raft log, and binds its ports. Before that,
+   a directory of an earlier format is converted (`upgrade.py`).
 2. `Kernel` builds membership, calls and the replicated log (`_kernel/kernel.py`).
 3. `Node` builds the front ends, and the features on top of the kernel (`_node/features.py`).
    It then reads its config files and URL (`config/_loading.py`).
@@ -30,11 +31,15 @@ from microos._kernel.execution.portal.front_ends import (
     AdapterFactory,
     same_loop_adapter,
 )
+from microos._kernel.formats.secured import mark_secured, require_secret
+from microos._kernel.formats.switch import finish_switch
 from microos._kernel.kernel import Kernel
+from microos._kernel.local.files import NodeFiles
 from microos._kernel.local.local_node import open_local_node
 from microos._kernel.local.runtime import Runtime
 from microos._kernel.net.network import StreamListener
 from microos._kernel.net.system import LocalListener
+from microos._kernel.storage.files import FORMAT, load_identity
 from microos._node.internals import features_of, record_exit
 from microos._node.node import Node
 from microos.service._service import Service
@@ -86,6 +91,7 @@ async def open_in_runtime(  # det: closed by its own `async with`
         service=service,
         listen_locally=listen_locally,
         role=role,
+        files=await _load_files(runtime, settings),
     )
     kernel = Kernel(local)
     runner = _KernelRunner(kernel, stops_gracefully=stops_gracefully)
@@ -123,6 +129,25 @@ async def open_in_runtime(  # det: closed by its own `async with`
     # The block ended normally, but the shutdown may still have been incomplete.
     if stops_gracefully and kernel.shutdown.error is not None:
         raise kernel.shutdown.error
+
+
+async def _load_files(runtime: Runtime, settings: Settings) -> NodeFiles:
+    """Load the node's identity, once its directory is known to be usable and has our format."""
+    disk = runtime.disk
+    await finish_switch(disk)
+    identity = await load_identity(disk)
+    is_ours = identity is None or identity.label in (settings.cluster, None)
+    if is_ours and not settings.client:
+        await require_secret(disk, settings.secret)
+    if is_ours and identity is not None and identity.format != FORMAT:
+        from microos._node.startup.upgrade import upgrade_directory
+
+        await upgrade_directory(runtime, settings, identity)
+
+    files = await NodeFiles.load(runtime, settings.cluster)  # This refuses another cluster's.
+    if settings.secret is not None and not settings.client:
+        await mark_secured(disk)
+    return files
 
 
 def _raise_or_note_incomplete_shutdown(kernel: Kernel, block_error: BaseException) -> None:

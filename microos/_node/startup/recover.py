@@ -10,29 +10,39 @@ from msgspec.structs import replace
 from microos._base.timing.clock import SystemClock
 from microos._base.types import pack_position
 from microos._kernel.formation.recovery import NO_STATE, RecoveryReport, rebuild_state
+from microos._kernel.formats.directory import saved_keys_of_format_3
+from microos._kernel.formats.secured import is_secured, mark_secured
+from microos._kernel.formats.switch import finish_switch
 from microos._kernel.kernel import Kernel
 from microos._kernel.local.files import NodeFiles
 from microos._kernel.local.local_node import open_local_node
 from microos._kernel.local.runtime import Runtime, system
 from microos._kernel.storage.disk import Disk
-from microos._kernel.storage.files import CorruptionError, DirectoryIdentity, load_identity
+from microos._kernel.storage.files import (
+    CorruptionError,
+    DirectoryIdentity,
+    load_identity,
+    wrap_os_errors,
+)
 from microos._kernel.storage.salvage import SalvagedLog, salvage_identity, salvage_log
 from microos._kernel.storage.system import SystemDisk
 from microos._kernel.storage.unsupported import reject_unsupported_directory
 from microos._node.internals import features_of
 from microos._node.node import Node
+from microos._node.startup.upgrade import ConvertedSalvage, convert_salvaged, require_recent_format
 from microos.errors import StorageError
 from microos.event._log.loss_report import describe_chunk
 from microos.monitor._inventory.state_machine import ReplacedHistory
 from microos.settings import Settings
 
 
-async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
+async def recover(directory: Path, *, confirmed: bool, secret: str | None = None) -> RecoveryReport:
     """Start a new cluster epoch from the state in a data directory.
 
     Args:
         directory: An existing data directory.
         confirmed: If false, this is a dry run that only reports what would happen.
+        secret: The cluster secret, which is only needed to convert the config secrets of format 1.
 
     Raises:
         StorageError: If the directory is in use, is unsupported or contains no state.
@@ -41,17 +51,18 @@ async def recover(directory: Path, *, confirmed: bool) -> RecoveryReport:
     disk = await SystemDisk.acquire(directory)
     try:
         runtime = system(SystemClock(), disk, lambda source, event: None)
-        return await recover_in_runtime(runtime, directory, confirmed=confirmed)
+        return await recover_in_runtime(runtime, directory, confirmed=confirmed, secret=secret)
     finally:
         await disk.close()
 
 
 async def recover_in_runtime(
-    runtime: Runtime, directory: Path, *, confirmed: bool
+    runtime: Runtime, directory: Path, *, confirmed: bool, secret: str | None = None
 ) -> RecoveryReport:
     """Like `recover`, but use the disk of the given runtime."""
-    identity = await _identity(runtime.disk)
-    log = await salvage_log(runtime.disk, identity)
+    await finish_switch(runtime.disk)
+    identity, log = await _salvage(runtime.disk)
+    converted = await convert_salvaged(runtime, identity, log, secret)
     # No vote carries over to the new epoch, so a node can take back the ID that it gave up in a
     # quarantine. The state still knows it by that one.
     files = NodeFiles(runtime, replace(identity, node_id=log.node_id))
@@ -59,30 +70,44 @@ async def recover_in_runtime(
     settings = Settings.local(cluster=label, bind="127.0.0.1:0", data_dir=directory)
     kernel = Kernel(await open_local_node(runtime, settings, files=files, opens_log=False))
     try:
-        return await _recover(kernel, log, confirmed=confirmed)
+        return await _recover(kernel, converted, confirmed=confirmed)
     finally:
         kernel.close()
 
 
-async def _identity(disk: Disk) -> DirectoryIdentity:
+async def _salvage(disk: Disk) -> tuple[DirectoryIdentity, SalvagedLog]:
+    is_format_lost = False
     try:
         identity = await load_identity(disk)
     except CorruptionError:
         identity = await salvage_identity(disk)
+        is_format_lost = True
     if identity is None:
         raise StorageError(NO_STATE)
-    return identity
+    log = await salvage_log(disk, identity)
+    if is_format_lost:
+        await require_recent_format(disk, log)
+    return identity, log
 
 
-async def _recover(kernel: Kernel, log: SalvagedLog, *, confirmed: bool) -> RecoveryReport:
+async def _recover(
+    kernel: Kernel, converted: ConvertedSalvage, *, confirmed: bool
+) -> RecoveryReport:
     # The node is never started. It is only constructed so that its features register their state
     # machines with the kernel.
     features = features_of(Node(kernel))
     events = features.event_parts.log
     assert events is not None
-    state, report = await rebuild_state(kernel.local.files, log, kernel.state_machines.all)
+    state, report = await rebuild_state(
+        kernel.local.files, converted.log, kernel.state_machines.all
+    )
     damaged_chunks = await events.chunk_store.find_damaged()
-    report = replace(report, lost_events=tuple(map(describe_chunk, damaged_chunks)))
+    report = replace(
+        report,
+        lost_events=tuple(map(describe_chunk, damaged_chunks)),
+        skipped=(*converted.skipped, *report.skipped),
+        not_converted=converted.dropped,
+    )
     if not confirmed:
         return report
 
@@ -95,8 +120,17 @@ async def _recover(kernel: Kernel, log: SalvagedLog, *, confirmed: bool) -> Reco
         reason=f"`microos-node recover` continued from index {report.index} of one node's log",
     )
 
+    await _prepare_for_our_format(kernel.runtime.disk)
     await events.chunk_store.archive_unused(f"epoch-{state.log_epoch}-")
     await kernel.state_machines.save_files()  # The new epoch's snapshot refers to these files.
     new_log = await kernel.local.files.begin_epoch(report.epoch + 1, state)
     await new_log.wal.close()  # The node opens it again when it is next started.
     return report
+
+
+async def _prepare_for_our_format(disk: Disk) -> None:
+    if await is_secured(disk):
+        await mark_secured(disk)  # Only the old log may have shown it.
+    with wrap_os_errors("the data directory"):
+        for name in saved_keys_of_format_3(await disk.names()):
+            await disk.remove(name)

@@ -8,7 +8,6 @@ import pytest
 from microos._base.encoding.codec import encode
 from microos._kernel.storage.files import (
     FORMAT,
-    READABLE_FORMATS,
     CorruptionError,
     DirectoryIdentity,
     is_quarantined,
@@ -110,7 +109,7 @@ async def test_identity_round_trips() -> None:
     [
         (b"no identity", "damaged"),
         (encode(msgspec.structs.replace(IDENTITY, node_id="short")), "damaged"),
-        (encode(msgspec.structs.replace(IDENTITY, format=READABLE_FORMATS[0] - 1)), "foreign"),
+        (encode(msgspec.structs.replace(IDENTITY, format=0)), "foreign"),
         (encode(msgspec.structs.replace(IDENTITY, format=FORMAT + 1)), "foreign"),
     ],
 )

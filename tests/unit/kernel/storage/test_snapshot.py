@@ -35,10 +35,10 @@ def test_snapshot_round_trips(chunks: list[bytes]) -> None:
 
 def test_a_snapshot_of_another_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("microos._kernel.storage.snapshot.VERSION", 1)
+        patch.setattr("microos._kernel.storage.snapshot.VERSION", 3)
         data = encode_snapshot(MARK, [b"state"])
 
-    with pytest.raises(CorruptionError, match="format version 1, but this release") as caught:
+    with pytest.raises(CorruptionError, match="format version 3, but this release") as caught:
         decode_snapshot(data)
     assert caught.value.reason == "foreign"
 
