@@ -36,6 +36,7 @@ class Fixture:
         saved = json.loads((SAVED / f"{format}/{name}.json").read_bytes())
         self.contents = saved["contents"]
         self.time, self.stages = saved["facts"]["time"], saved["facts"]["stages"]
+        self.logins = {stage: saved["facts"][f"login {stage}"] for stage in self.stages}
         held = filter(None, self.contents["locks"].values())
         self.fencing_token = max(saved["facts"]["fencing token"], *held)
 
@@ -96,6 +97,12 @@ async def assert_work_continues(cluster, shop, fixture):
     await cluster.wait_until(lambda: unhandled <= set(shop.handled), 60)
 
     assert (await node.auth.accounts.authenticate("snapshot", workload.PASSWORD)).is_user
+    for stage, login in fixture.logins.items():
+        token = await node.auth.logins.refresh(
+            f"{stage}-app", login["refresh"], secret=login["secret"]
+        )
+        assert set(token.scopes) == {"orders:read"}
+        assert await node.auth.introspect(login["revoked"]) is None
     secret = await node.auth.accounts.create("new")
     assert await node.auth.verify((await node.auth.issue("new", secret)).access_token)
     await node.config.set("log.password", "new", secret=True)

@@ -1,4 +1,4 @@
-"""Runs the workload on a simulated cluster of whichever microos is on the path, and saves its files.
+"""Runs the workload on a simulated cluster of the microos on the path, and saves its files.
 
 `save.py` starts this script. The nodes are that commit's real ones, and only their clocks, sockets
 and disks are simulated.
@@ -95,7 +95,7 @@ class Recording:
         node = self.cluster[0]
         self.stages.append(stage)
         await workload.write_config(node, stage)
-        await workload.write_accounts(node, stage)
+        self.facts[f"login {stage}"] = await workload.write_accounts(node, stage)
         await workload.write_events(node, stage)
         if FORMAT > 1:
             await workload.write_keys(node, stage)
@@ -211,9 +211,9 @@ async def inherited(recording: Recording) -> None:
     """The previous format's directory, which these formats took over without rewriting it."""
     earlier = FOLDER.with_name(str(FORMAT - 1))
     facts = json.loads((earlier / "one.json").read_bytes())["facts"]
-    recording.stages = facts["stages"]
+    recording.stages, recording.facts = facts.pop("stages"), facts
     recording.disks[0].restore(unpack(earlier / "one.tar.xz")[0])
-    recording.cluster.shift_wall_clock(0, facts["time"] - recording.time + 1)
+    recording.cluster.shift_wall_clock(0, facts.pop("time") - recording.time + 1)
     await recording.start(0, raft=recording.cluster.settings.raft)
     await recording.cluster.sleep(30)
     await recording.write_last_stage("inherited")

@@ -131,7 +131,8 @@ async def write_config(node: Any, stage: str) -> None:
     await config.delete(f"{stage}-deleted")
 
 
-async def write_accounts(node: Any, stage: str) -> None:
+async def write_accounts(node: Any, stage: str) -> dict[str, str]:
+    """Return what the stage's app needs to refresh its login, and a token that it has revoked."""
     accounts, back = accounts_of(node), "https://shop.example/back"
     await accounts.create(stage, secret=PASSWORD, scopes=["orders:read"], user=True)
     await is_refused(accounts.create(stage))
@@ -152,10 +153,12 @@ async def write_accounts(node: Any, stage: str) -> None:
     login = {"redirect": back, "challenge": challenge, "scopes": ["orders:read"]}
     if hasattr(node.auth, "logins"):
         code = await node.auth.logins.authorize(app, stage, password=PASSWORD, **login)
-        await node.auth.logins.exchange(app, code, secret=secret, redirect=back, verifier=verifier)
+        exchange = partial(node.auth.logins.exchange, secret=secret)
     else:
         code = await node.auth.authorize(app, stage, **login)
-        await node.auth.exchange(app, code, redirect=back, verifier=verifier)
+        exchange = node.auth.exchange
+    tokens = await exchange(app, code, redirect=back, verifier=verifier)
+    return {"secret": secret, "refresh": tokens.refresh_token, "revoked": token.access_token}
 
 
 async def write_events(node: Any, stage: str) -> None:
@@ -211,16 +214,19 @@ def read_config(node: Any, stages: list[str]) -> dict[str, Any]:
     return {
         name: {
             "value": node.config.get(name),
+            "audit": [fields(each, "version time author") for each in node.config.audit(name)],
             "history": [fields(each, versions) for each in node.config.history(name, secrets=True)],
         }
         for name in names
     }
 
 
-def read_accounts(node: Any) -> dict[str, Any]:
+def read_accounts(node: Any, stages: list[str]) -> dict[str, Any]:
     accounts = node.auth.accounts.list() if hasattr(node.auth, "policy") else node.auth.accounts()
     rule = "resource allow scope source priority number"
+    audit = [each for each in node.auth.audit(limit=1000) if each.target.startswith(tuple(stages))]
     return {
+        "access audit": [fields(each, "time node target") for each in audit],
         "accounts": [fields(each, "name scopes redirects is_user") for each in accounts],
         "rules": [fields(each, rule) for each in policy_of(node).rules()],
     }
@@ -269,7 +275,7 @@ async def read_task(node: Any, id: str) -> dict[str, Any]:
 
 async def read_contents(node: Any, stages: list[str]) -> dict[str, Any]:
     """Return everything that the stages have stored, as JSON types."""
-    contents = {"config": read_config(node, stages), **read_accounts(node)}
+    contents = {"config": read_config(node, stages), **read_accounts(node, stages)}
     contents |= await read_events(node)
     owners = {stage: node.sync.owner(f"held-{stage}") for stage in stages}
     contents["locks"] = {stage: owner and owner.token for stage, owner in owners.items()}
