@@ -42,11 +42,10 @@ def is_well_formed(format: int, state_machine: int, body: bytes) -> bool:
     return True
 
 
-@cache
+@cache  # det: the descriptions are part of the code
 def _decoders(format: int) -> dict[int, Decoder[object]]:
     description = msgspec.json.decode((files(__name__) / f"{format}.json").read_bytes())
 
-    @cache
     def struct(name: str) -> type:
         described = description["structs"][name]
         # The decoded command is thrown away, so any default will do for an optional field.

@@ -530,7 +530,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             assert attempt is not None
             # The attempt keeps its capacity until its worker reports that it has stopped.
             attempt.is_cancelled = True
-            self._add_to_history(task, "cancelled", "")
+            self._record_attempt(task, "cancelled", "")
         self._finish(key, task, "cancelled", "", "cancelled")
 
     def _retry(self, key: str, task: TaskRecord) -> Verdict:
@@ -794,7 +794,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self._finish(key, task, "failed", error, "bad_request")
 
     def _succeed(self, key: str, task: TaskRecord, outcome: AttemptOutcome) -> None:
-        self._add_to_history(task, "succeeded", outcome.error)
+        self._record_attempt(task, "succeeded", outcome.error)
         task.data = outcome.data
         task.traceback = outcome.traceback or task.traceback
         # The reason only matters if the result is missing, in which case `result` raises an error.
@@ -824,7 +824,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             is_retryable = outcome.kind == "failed"  # As opposed to rejected or mismatched.
             may_retry = is_retryable and task.failures < function.attempts
 
-        self._add_to_history(task, reason, outcome.error)
+        self._record_attempt(task, reason, outcome.error)
         if may_retry:
             self._wait_again(key, task, outcome)
         else:
@@ -880,7 +880,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         else:
             task.state = "queued"
 
-    def _add_to_history(self, task: TaskRecord, outcome: str, error: str) -> None:
+    def _record_attempt(self, task: TaskRecord, outcome: str, error: str) -> None:
         attempt = (task.attempts, task.worker, task.started or 0.0, self._wall_time, outcome, error)
         task.history = (*task.history, attempt)[-HISTORY_MAX:]
 
