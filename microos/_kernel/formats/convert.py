@@ -1,7 +1,7 @@
 """Takes a snapshot, and the log after it, through the steps from their format to today's.
 
 The log doesn't record whether a command was applied or rejected as malformed. Only the types of the
-release that wrote it can tell (`commands.py`), so they decide:
+release that wrote it can tell (`commands/`), so they decide:
 
 | Its own format decodes it | We decode its conversion | Then |
 |---|---|---|
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, Decoder, encode
-from microos._kernel.formats.commands import is_well_formed
+from microos._kernel.formats.commands import OldCommands
 from microos._kernel.formats.step import Part, Parts, Step, StoredKeys
 from microos.errors import RemoteProtocolError, StorageError
 from microos.raft.composite import SYSTEM
@@ -63,6 +63,7 @@ class Converter:
     def __init__(self, format: int, keys: StoredKeys) -> None:
         self.format = format
         self._keys = keys
+        self._commands = OldCommands(format)
         self._steps: list[Step] = [
             import_module(f"{__package__}.format{number}").Conversion(keys, format)
             for number in range(format, LAST_WITH_STEP + 1)
@@ -108,7 +109,7 @@ class Converter:
             return entry
 
         converted = replace(command, body=b"")
-        if is_well_formed(self.format, command.state_machine, command.body):
+        if self._commands.is_well_formed(command.state_machine, command.body):
             stamp = CommandStamp(epoch, entry.index, entry.term, self._time)
             try:
                 converted = self._command(command, stamp, decoders)
@@ -158,7 +159,7 @@ def needs_step(entry: RaftEntry, decoders: Decoders) -> bool:
     try:
         _require_decodable(command, decoders)
     except RemoteProtocolError:
-        return is_well_formed(LAST_WITH_STEP, command.state_machine, command.body)
+        return OldCommands(LAST_WITH_STEP).is_well_formed(command.state_machine, command.body)
     return False
 
 

@@ -30,6 +30,10 @@ _SYSTEM, _CONFIG, _GROUPS, _ACCOUNTS, _REGISTRY, _ROSTER, _TASKS = 0, 2, 4, 6, 7
 _UNDER_RULES_OF_FORMAT_4 = -4
 _NO_PART = Part(0, b"")
 
+_ADVANCE_SCHEDULE = msgspec.Raw(encode(3))
+_ADVANCE_SCHEDULE_LENGTH = 9
+_NO_CURSOR = msgspec.Raw(encode(None))
+
 
 class _SystemState(msgspec.Struct, frozen=True, array_like=True):
     index: int
@@ -38,6 +42,7 @@ class _SystemState(msgspec.Struct, frozen=True, array_like=True):
     sessions: tuple[SessionSnapshot, ...]
 
 
+_decode_items: Decoder[list[msgspec.Raw]] = Decoder(list[msgspec.Raw])
 _decode_system: Decoder[_SystemState] = Decoder(_SystemState)
 
 
@@ -81,7 +86,18 @@ class Conversion(Step):
             body = self._hashes.convert(body)
         elif number == _GROUPS and is_applied:
             body = self._owners.convert(body, command.session, stamp.index)
+        elif number == _TASKS and self.format == 4:
+            body = self._with_admitted_machines(body)
         return replace(command, body=body)
+
+    def _with_admitted_machines(self, body: bytes) -> bytes:
+        """Tell a new schedule which machines remain. It may replace the schedule of another."""
+        items = _decode_items(body)
+        if items[0] != _ADVANCE_SCHEDULE or len(items) < _ADVANCE_SCHEDULE_LENGTH:
+            return body
+        admitted = list(filter(self._registry.is_admitted, self._registry.machines))
+        is_new = items[2] == _NO_CURSOR
+        return encode([*items[:_ADVANCE_SCHEDULE_LENGTH], admitted if is_new else None])
 
     def _protect(self, ciphertext: bytes, context: tuple[str, ...]) -> bytes:
         if not self.keys.is_exposed(ciphertext):

@@ -6,7 +6,7 @@ format has a description of them here, which `tools/stored_types.py` has made fr
 """
 
 import operator
-from functools import cache, reduce
+from functools import cached_property, reduce
 from importlib.resources import files
 from types import GenericAlias
 from typing import Annotated, Any, Literal
@@ -30,20 +30,29 @@ _SCALARS: dict[str, Any] = {
 _CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length")
 
 
-def is_well_formed(format: int, state_machine: int, body: bytes) -> bool:
-    """Return whether a format had this state machine, and that could decode the command."""
-    decoder = _decoders(format).get(state_machine)
-    if decoder is None:
-        return False
-    try:
-        decoder(body)
-    except RemoteProtocolError:
-        return False
-    return True
+class OldCommands:
+    """The commands of one earlier format."""
+
+    def __init__(self, format: int) -> None:
+        self._format = format
+
+    def is_well_formed(self, state_machine: int, body: bytes) -> bool:
+        """Return whether the format had this state machine, and that could decode the command."""
+        decoder = self._decoders.get(state_machine)
+        if decoder is None:
+            return False
+        try:
+            decoder(body)
+        except RemoteProtocolError:
+            return False
+        return True
+
+    @cached_property
+    def _decoders(self) -> dict[int, Decoder[object]]:
+        return _load_decoders(self._format)
 
 
-@cache  # det: the descriptions are part of the code
-def _decoders(format: int) -> dict[int, Decoder[object]]:
+def _load_decoders(format: int) -> dict[int, Decoder[object]]:
     description = msgspec.json.decode((files(__name__) / f"{format}.json").read_bytes())
 
     def struct(name: str) -> type:

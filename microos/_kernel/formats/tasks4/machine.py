@@ -1003,7 +1003,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             own = [each for each in self.schedules.values() if each.machine == self._machine]
             if self._machine and len(own) >= limits.SERVICE_SCHEDULES_MAX:
                 return "machine_full"
-            if not self._make_room_for_schedule(name):
+            if not self._make_room_for_schedule(name, command.admitted):
                 return "full"
             stored = ScheduleRecord(command.spec, command.cursor, command.next_tick)
 
@@ -1035,7 +1035,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
         self.schedules[name] = replace(advanced, last_run=run_id)
         return "done"
 
-    def _make_room_for_schedule(self, name: str) -> bool:
+    def _make_room_for_schedule(self, name: str, admitted: tuple[str, ...] | None) -> bool:
         """Return whether a new schedule fits, if necessary in place of an orphan."""
         schedules = self.schedules
         siblings = [each for each in schedules if service_of(each) == service_of(name)]
@@ -1045,7 +1045,7 @@ class Tasks(TypedStateMachine[Command, TaskVerdicts, _TaskSnapshot]):
             rivals = list(schedules)
         else:
             return True
-        orphans = [each for each in rivals if schedules[each].is_orphan]
+        orphans = [each for each in rivals if schedules[each].gives_way(admitted)]
         if orphans:
             del schedules[min(orphans)]
         return bool(orphans)

@@ -35,6 +35,10 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     is_orphan: bool = False
     """Whether that machine is gone, so that the schedule gives way if another needs its room."""
 
+    def gives_way(self, admitted: tuple[str, ...] | None) -> bool:
+        has_gone_since_snapshot = admitted is not None and self.machine not in ("", *admitted)
+        return self.is_orphan or has_gone_since_snapshot
+
     def has_expired(self, now: float) -> bool:
         return self.next_tick + RETENTION < now
 
@@ -58,3 +62,5 @@ class AdvanceSchedule(msgspec.Struct, frozen=True, array_like=True, tag=3):
     run: ScheduledRun | None = None
     machine: str | None = None
     """See `TaskBatch`."""
+    admitted: tuple[str, ...] | None = None
+    """The machines that weren't gone. `format4.py` adds them, because it drops their registry."""

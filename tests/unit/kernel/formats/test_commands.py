@@ -3,9 +3,9 @@
 import pytest
 
 from microos._base.encoding.codec import encode
-from microos._kernel.formats.commands import is_well_formed
+from microos._kernel.formats.commands import OldCommands
 
-FORMATS = range(1, 7)
+FORMATS = {format: OldCommands(format) for format in range(1, 7)}
 
 
 def report(outcome, fence=1):
@@ -28,9 +28,10 @@ def report(outcome, fence=1):
 )
 def test_a_command_is_well_formed_in_its_own_formats(state_machine, command, formats):
     body = encode(command)
-    assert [each for each in FORMATS if is_well_formed(each, state_machine, body)] == formats
+    accepting = [each for each in FORMATS if FORMATS[each].is_well_formed(state_machine, body)]
+    assert accepting == formats
 
 
 @pytest.mark.parametrize("format", FORMATS)
 def test_no_state_machine_accepts_garbage(format):
-    assert not any(is_well_formed(format, number, b"\xc1") for number in range(20))
+    assert not any(FORMATS[format].is_well_formed(number, b"\xc1") for number in range(20))

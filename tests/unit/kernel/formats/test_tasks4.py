@@ -8,9 +8,19 @@ from msgspec.msgpack import decode
 
 from microos._base.encoding.codec import Decoder, encode, encode_in_order
 from microos._base.types import pack_position
+from microos._kernel.formats import format4
+from microos._kernel.formats.step import Part, StoredKeys
+from microos._kernel.formats.tasks4.limits import SERVICE_SCHEDULES_MAX
 from microos.errors import RemoteProtocolError
 from microos.raft.composite import CompositeStateMachine, StateMachineRestored
-from microos.raft.entry import Configuration, EntryKind, LogCommand, RaftEntry, SnapshotMark
+from microos.raft.entry import (
+    CommandStamp,
+    Configuration,
+    EntryKind,
+    LogCommand,
+    RaftEntry,
+    SnapshotMark,
+)
 from microos.raft.sessions import ExpireSessions, OpenSession
 from microos.rpc.messages import FailureFrame
 from microos.task._queue.state_machine import TaskStateMachine
@@ -152,6 +162,26 @@ def test_a_machine_does_not_turn_into_an_account():
     member.batch([1, "0", "shop.ship", b"\x90"], machine=["laptop"])
     member.elect()
     assert member.task(0).account == ""
+
+
+@pytest.mark.parametrize("is_admitted", [True, False])
+def test_at_the_limit_a_schedule_replaces_that_of_a_machine_that_has_gone(is_admitted):
+    member, _ = running(0)
+    step = format4.Conversion(StoredKeys("", ()), 4)
+    machines = [["laptop", "laptop", b"key", None]] if is_admitted else []
+    step.snapshot({7: Part(1, encode([machines]))})
+
+    for number in range(SERVICE_SCHEDULES_MAX + 1):
+        spec = ["* * * * *", "UTC", "skip", 0.0]
+        machine = "laptop" if number == 0 else ""
+        body = encode([3, f"shop.job{number}", None, spec, NOW, NOW + 60, 0, None, machine])
+        command = LogCommand(TASKS, WORKER, member.state.applied, member.state.applied - 1, body)
+        converted = step.command(command, CommandStamp(1, member.state.applied + 1, 1, 0))
+        member.append(EntryKind.COMMAND, encode(converted))
+    member.elect()
+
+    assert ("shop.job0" in member.today.schedules.records) == is_admitted
+    assert len(member.today.schedules.records) == SERVICE_SCHEDULES_MAX
 
 
 def test_an_error_of_format_3_keeps_its_class():
