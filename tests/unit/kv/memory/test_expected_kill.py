@@ -1,9 +1,15 @@
 """A member that expects to be killed keeps its in-memory keys safe, and goes on serving them."""
 
+from collections.abc import Iterable
+from contextlib import nullcontext, suppress
+
 import pytest
 
 from microos._node.internals import features_of
+from microos.errors import UnavailableError
 from microos.kv import Bucket
+from microos.ring.entry import name_of, slot_of_name, version_bytes
+from microos.ring.messages import PaxosPrepare
 from tests.support.simulator.scenario import Cluster, run_cluster
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
@@ -97,5 +103,71 @@ def test_members_that_all_expect_it_keep_serving() -> None:
 
         await results(cluster).put("during", "kept")
         assert len(await results(cluster, 1).get_many(["before", "during"])) == 2
+
+    run_cluster(scenario, 3)
+
+
+async def keep_synced(cluster: Cluster, numbers: Iterable[int], is_wanted: bool = True) -> None:
+    """Have members mirror their replicas, as in a stop whose handover doesn't end."""
+    for number in numbers:
+        cluster[number].kv._buckets.driver.mirror.keep_synced(is_wanted)
+    await cluster.sleep(1.0)
+
+
+async def crash_all_and_restart(cluster: Cluster, numbers: list[int], *, power: bool) -> None:
+    for number in range(3):
+        cluster.crash(number, power=power)
+    cluster.heal()
+    await cluster.sleep(5.0)
+    for number in numbers:
+        cluster.start(number)
+    await cluster.sleep(120.0)
+
+
+@pytest.mark.parametrize("power", [False, True], ids=["kill", "power-cut"])
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_a_file_that_has_missed_writes_brings_back_no_old_value(
+    is_withdrawn: bool, power: bool
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.wait_until(lambda: owner_count(cluster) == 3, 60.0)
+        await results(cluster).put_many({"deleted": "old", "overwritten": "old"})
+        await keep_synced(cluster, range(3))
+        await keep_synced(cluster, [1], not is_withdrawn)
+        cluster.partition([2], [0, 1])
+        await cluster.sleep(4.0)
+        await results(cluster).delete("deleted")
+        await results(cluster).put("overwritten", "new")
+
+        await crash_all_and_restart(cluster, [1, 2], power=power)
+
+        with suppress(UnavailableError) if is_withdrawn else nullcontext():
+            found = await results(cluster, 2).get_many(["deleted", "overwritten"])
+            assert found == ({} if is_withdrawn else {"overwritten": "new"})
+
+    run_cluster(scenario, 3)
+
+
+@pytest.mark.parametrize("power", [False, True], ids=["kill", "power-cut"])
+def test_a_promise_that_changes_no_entry_outlasts_the_kill(power: bool) -> None:
+    name = name_of("results", b"key")
+    slot = slot_of_name(name)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.wait_until(lambda: owner_count(cluster) == 3, 60.0)
+        await keep_synced(cluster, range(3))
+        driver = cluster[0].kv._buckets.driver
+        core = driver.core
+        stamp = driver.latest_timestamp() + 1
+        ballot = version_bytes(stamp, 0)
+        prepare = PaxosPrepare(core.me.boot, core.ring.revision, stamp, slot, name, ballot)
+        driver.serve(prepare, core.me.node_id, print, 1000.0)
+        assert core.replica.promises.promised(slot, name) == ballot
+
+        await crash_all_and_restart(cluster, [0, 1, 2], power=power)
+
+        assert cluster[0].kv._buckets.driver.core.replica.promises.promised(slot, name) >= ballot
 
     run_cluster(scenario, 3)
