@@ -12,6 +12,7 @@ then, the source can still be served, so a copy can also be a backup.
 
 import json
 import os
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -204,8 +205,9 @@ def _verified(
     if not is_as_copied(new):
         raise _target_in_use()
 
+    now = old.time() or time.time()
     if not hasattr(old, "freeze"):
-        with closed_to_writers(old_catalog) as (number, require_closed):
+        with closed_to_writers(old_catalog, now) as (number, require_closed):
             if not is_as_copied(old) or _tables_to_copy(old, new) != tables:
                 raise _source_changed()
             require_closed()
@@ -217,7 +219,7 @@ def _verified(
         raise _source_changed()
     announced = UNANNOUNCED
     try:
-        announced = announce_copy(old_catalog)
+        announced = announce_copy(old_catalog, now)
     except Exception as error:
         # A source that we may only read can still be copied, but only an operator can tell that
         # it has taken no write since. If it is down, `freeze` says so.

@@ -12,6 +12,10 @@ number in its ID, and a write is only acknowledged once the cluster has recorded
 to the number that the writer has seen are outdated (`service.py`). While one of them isn't, a read
 only counts once the cluster has confirmed that the copy hasn't taken over.
 
+A source that is restored from an older dump no longer tells of its copies. So a copy's number is
+also the time on the database's clock, and a node that may have missed a copy records the time of
+its first write as the outdated number.
+
 All functions block.
 """
 
@@ -90,20 +94,23 @@ def is_outdated(id: str, source_id: str, outdated_copies: int) -> bool:
     return number.isdecimal() and int(number) <= outdated_copies
 
 
-def announce_copy(catalog: Catalog, closed_by: str | None = None) -> int:
+def number_at(unix_time: float) -> int:
+    """Return the lowest number that a copy can have if it is announced at this time."""
+    return int(unix_time * 1000)
+
+
+def announce_copy(catalog: Catalog, now: float, closed_by: str | None = None) -> int:
     """Give a new copy its number, and return that once no node relies on an earlier look."""
     while True:
         row = catalog.read(ROW)
-        # A source that is restored from a dump forgets its later copies, whereas the cluster
-        # remembers that their numbers are outdated. Going by the clock avoids those numbers.
-        number = max(_state_of(row).copies + 1, time.time_ns() // 1_000_000)
+        number = max(_state_of(row).copies + 1, number_at(now))
         if _write(catalog, _State(number, closed_by), row):
             time.sleep(INTERVAL)
             return number
 
 
 @contextmanager
-def closed_to_writers(catalog: Catalog) -> Iterator[tuple[int, Callable[[], None]]]:
+def closed_to_writers(catalog: Catalog, now: float) -> Iterator[tuple[int, Callable[[], None]]]:
     """Announce a copy, and keep writers out.
 
     Yields:
@@ -121,7 +128,7 @@ def closed_to_writers(catalog: Catalog) -> Iterator[tuple[int, Callable[[], None
 
     try:
         # This takes over from any other copy, because that one may have been killed.
-        yield announce_copy(catalog, token), require_closed
+        yield announce_copy(catalog, now, token), require_closed
     finally:
         row = catalog.read(ROW)
         state = _state_of(row)

@@ -51,7 +51,7 @@ from microos.db._records.messages import (
     WriteMode,
 )
 from microos.db._serving.catalog import is_copy_of
-from microos.db._serving.copy_fence import has_been_copied, is_outdated
+from microos.db._serving.copy_fence import has_been_copied, is_outdated, number_at
 from microos.db._serving.database import Database, UnknownFieldsError, WriteRequest
 from microos.discovery._discovery import Discovery
 from microos.errors import (
@@ -160,6 +160,8 @@ class ServedDatabase:
         """
         self._has_used_outbox = False
         """Whether this node has written an event to the outbox, and has announced that."""
+        self._may_have_missed_copy = True
+        """Whether the database has taken no write from us since it was last out of our sight."""
 
     async def use[R](
         self, function: Callable[[Database], R], *, writes: bool = False, item: object = None
@@ -244,7 +246,7 @@ class ServedDatabase:
         if database is None or self._blocked_by is not None:
             return await self.use(function)  # It says why.
         try:
-            await self._outdate_copies(database, id)
+            await self._outdate_copies(database.fence.copies, id)
         except MicroosError as error:
             raise UnavailableError(
                 f"database {self.name!r} has been copied, so nothing was written: {error}",
@@ -252,13 +254,17 @@ class ServedDatabase:
             ) from error
 
         database, id = self._database or database, self._id  # We may have reconnected meanwhile.
+        earlier_copies = number_at(self._time()) - 1
         try:
             result = await self.use(function, writes=True, item=item)
         except ConflictError:
             await self._require_no_takeover(database, id)  # The error tells of a record's state.
             raise
+        if self._may_have_missed_copy and database.backend.blocks:
+            self._may_have_missed_copy = False
+            self._kernel.tasks.spawn(partial(self._outdate_forgotten_copies, earlier_copies, id))
         try:
-            await self._outdate_copies(database, id)  # The write may have found a new copy.
+            await self._outdate_copies(database.fence.copies, id)  # It may have found a new one.
         except MicroosError as error:
             raise UncertainError(
                 f"database {self.name!r} has taken the write, but a copy that lacks it may replace "
@@ -267,9 +273,21 @@ class ServedDatabase:
             ) from error
         return result
 
-    async def _outdate_copies(self, database: Database, id: str) -> None:
-        """Keep the copies that we know of from taking over, or raise if one has."""
-        copies = database.fence.copies
+    async def _outdate_forgotten_copies(self, copies: int, id: str) -> None:
+        """Outdate the copies that a database may have forgotten by being restored from a dump."""
+        # The write doesn't wait for this, because tables work without a quorum.
+        while True:
+            try:
+                await self._outdate_copies(copies, id)
+            except ConflictError:
+                return  # The name belongs to another database by now.
+            except MicroosError:
+                await self._kernel.runtime.clock.sleep(CHECK_INTERVAL)
+            else:
+                return
+
+    async def _outdate_copies(self, copies: int, id: str) -> None:
+        """Keep the copies up to this number from taking over, or raise if one has."""
         if not copies:
             return
 
@@ -321,6 +339,8 @@ class ServedDatabase:
         database = await self.connect()
         if self._id != previous_id:
             self.announce()
+        # An idle node has to learn of a copy too, before a restore can erase the news.
+        await self._maintain(database, lambda each: each.fence.is_closed())
         await self._maintain(database, Database.purge)
 
     async def start(self) -> None:
@@ -355,6 +375,7 @@ class ServedDatabase:
                 await self._catch_up(database)
             await self._claim(id, is_persistent=database.backend.blocks)
         except MicroosError as error:
+            self._may_have_missed_copy = True
             # Once the database has been verified, only a different ID blocks access to it. After an
             # outage, requests then succeed again without waiting for the next health check.
             is_verified = self._blocked_by is None

@@ -347,6 +347,26 @@ async def test_the_source_is_served_until_its_copy_has_been_and_then_only_if_acc
             assert await orders.count() == 5
 
 
+async def test_a_write_outdates_a_copy_that_its_restored_source_has_forgotten(
+    source: str, target: str
+) -> None:
+    path = Path(source.removeprefix("sqlite:///"))
+    await trio.to_thread.run_sync(path.copy, f"{path}.dump")
+    await trio.to_thread.run_sync(copy_database, source, target)
+    local = microos.Settings.local()
+    async with microos.open(settings=local.replace(name="new")) as new:
+        await new.wait_ready()
+        async with microos.open(settings=local.replace(name="old"), seeds=[new.address]) as old:
+            await old.wait_ready()
+            await old.db.serve("shop", f"{source}.dump")
+            await old.db.table("orders", database="shop").put("g", {"n": 1})
+
+        await new.db.serve("shop", target)
+        with trio.fail_after(PATIENCE):
+            while "has been written to" not in str(await new.monitor.checks()):  # noqa: ASYNC110
+                await trio.sleep(0.02)
+
+
 @pytest.mark.parametrize("operation", ["put", "delete"])
 async def test_a_copy_that_lacks_a_write_only_replaces_its_source_if_accepted(
     operation: str, source: str, target: str
