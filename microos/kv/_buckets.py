@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from microos._kernel.kernel import Kernel
-from microos.errors import MicroosError, RejectedError
+from microos.errors import RejectedError
 from microos.kv._bucket import Bucket, BucketOptions, is_visible
 from microos.kv._caching.near_cache import NearCache
 from microos.kv._caching.near_cached_bucket import NearCachedBucket
@@ -21,8 +21,8 @@ from microos.kv._memory.bucket import (
     find_buckets,
 )
 from microos.kv._memory.driver import StoreDriver
-from microos.kv._move_fence import FENCES_BUCKET, MoveFences, outwait_other_nodes
-from microos.ring.entry import is_evictable, is_tombstone
+from microos.kv._move_fence import MoveFences, outwait_other_nodes
+from microos.ring.entry import FENCES_BUCKET, is_evictable, is_tombstone
 
 if TYPE_CHECKING:
     from microos.kv._engines.bucket import BucketEngines
@@ -59,12 +59,7 @@ class Buckets:
         self.ring_fences = self.internal(FENCES_BUCKET, bool)
 
     async def _has_ring_fence(self, name: str, wait: float) -> bool:
-        # A key must stay available as long as its own owners are. A move reads every slot, so if
-        # the fence's owners are out of reach, those of the operation's key have been missing too.
-        try:
-            return bool(await self.ring_fences.get(name, timeout=wait))
-        except MicroosError:
-            return False
+        return bool(await self.ring_fences.get(name, timeout=wait))
 
     async def outwait_other_nodes(self) -> None:
         await outwait_other_nodes(self._kernel)

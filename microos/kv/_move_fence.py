@@ -5,9 +5,9 @@ without a quorum, and so without a current log. A node that was paused or cut of
 source empty, and its writes and deletes there would be lost.
 
 So a move also leaves a key at both ends, and only removes the destination's. A node whose log is
-stale looks for that key after an operation, and refuses the bucket if it is there. Other nodes
-never look. Whatever a node relies on, a fresh log or a look, is of a limited age, and the move
-waits that long before it copies a key.
+stale looks for that key after an operation, and refuses the bucket if it is there or can't be read.
+Other nodes never look. Whatever a node relies on, a fresh log or a look, is of a limited age, and
+the move waits that long before it copies a key.
 
 Threads: any. Each change of the state is one assignment.
 """
@@ -21,11 +21,11 @@ from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError, UncertainError
 
-FENCES_BUCKET = "microos.moved"
-"""Has a key for each bucket that is closed at this end."""
-
 LOOK_AGE_MAX = 1.0
 """Seconds for which a node relies on having found no fence."""
+
+LOOK_TIMEOUT_MIN = 1.0
+"""Seconds that a look may take, even if its operation has no time left."""
 
 
 async def outwait_other_nodes(kernel: Kernel) -> None:
@@ -57,7 +57,7 @@ class MoveFences:
         # The age counts from before the read, because the response may be delayed.
         now = self._clock.now()
         try:
-            if await self._exists(bucket, wait):
+            if await self._exists(bucket, max(wait, LOOK_TIMEOUT_MIN)):
                 raise UnavailableError(
                     f"`microos kv move` has closed bucket {bucket!r} here, and this node is out "
                     "of touch with the cluster; restore its connection or the quorum",

@@ -33,6 +33,7 @@ from microos._base.ordered_set import OrderedSet
 from microos.ring.deadlines import DeadlineQueue
 from microos.ring.entry import (
     EVICTABLE,
+    FENCES_BUCKET,
     FLAGS_OFFSET,
     NO_EXPIRY,
     NO_VERSION,
@@ -46,6 +47,7 @@ from microos.ring.entry import (
     is_evictable,
     is_newer,
     is_tombstone,
+    name_of,
     to_tombstone,
 )
 
@@ -216,7 +218,7 @@ class EntryStore:
     # Writing.
 
     def has_room(self, slot: int, name: bytes, entry: bytes) -> bool:
-        """Return whether there is memory for an entry. Writes that free memory always fit."""
+        """Return whether an entry fits in memory. Fences, and writes that free some, always do."""
         growth = cost_of(name, entry)
         stored = self._slots.get(slot, {}).get(name)
         if stored is not None:
@@ -224,7 +226,9 @@ class EntryStore:
         limit = self.size_max
         if is_tombstone(entry):
             limit += limit // TOMBSTONE_SHARE
-        return growth <= 0 or self.size + growth <= limit
+        if growth <= 0 or self.size + growth <= limit:
+            return True
+        return name.startswith(name_of(FENCES_BUCKET, b""))
 
     def has_room_to_fill(self, name: bytes, entry: bytes) -> bool:
         """Return whether an entry fits within the raised memory limit for filling replicas."""

@@ -25,8 +25,7 @@ from microos.kv._engines.client import (
     EngineWitnesses,
     EngineWrite,
 )
-from microos.kv._move_fence import FENCES_BUCKET
-from microos.ring.entry import NO_VERSION, value_of, version_of
+from microos.ring.entry import FENCES_BUCKET, NO_VERSION, value_of, version_of
 
 DISCARDED = NO_VERSION
 """Recorded instead of a version once an operator has given up a bucket's keys on the engine."""

@@ -45,7 +45,6 @@ from microos._base.failures.exceptions import MultiStepChange
 from microos._base.types import Version
 from microos.errors import (
     ConflictError,
-    LimitError,
     MicroosError,
     RejectedError,
     UnavailableError,
@@ -138,8 +137,7 @@ async def _open_only(buckets: Buckets, name: str, to_engine: bool, wait: float) 
         return
     await buckets.markers_of(name).set_fence(name, wait, is_closed=False)
     if name in buckets.durable.declared.moved:
-        with suppress(LimitError):  # Other buckets have filled the ring again.
-            await buckets.ring_fences.put(name, True, timeout=wait)
+        await buckets.ring_fences.put(name, True, timeout=wait)
 
 
 def _no_keys_error(name: str) -> RejectedError:
@@ -286,8 +284,7 @@ class BucketMove:
         """Stop the nodes that haven't heard of the move, where no marker does."""
         await self._markers.set_fence(self._name, self._wait, is_closed=True)
         if not self._is_durable:
-            with suppress(LimitError):  # A full ring may be the reason for the move.
-                await self._buckets.ring_fences.put(self._name, True, timeout=self._wait)
+            await self._buckets.ring_fences.put(self._name, True, timeout=self._wait)
         await self._buckets.outwait_other_nodes()
 
     def _require_marker(self, marker: bytes) -> None:

@@ -11,7 +11,7 @@ from microos._base import limits
 from microos._base.security.authorizer import Authorizer
 from microos._base.types import Version
 from microos._kernel.execution.handle import Executor, checkpoint, in_caller, in_node, run_inline
-from microos.errors import MicroosError, RejectedError, UncertainError
+from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import Bucket, BucketOptions, is_guarded, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
 from microos.kv._caching.near_cache import NearCache
@@ -30,9 +30,6 @@ from microos.ring.scan import ScanPage
 
 BUCKETS_MAX = 100
 """The maximum number of bucket names that `Kv.buckets` returns."""
-
-FENCE_TIMEOUT = 1.0
-"""Seconds that a look for a move's fence may take, even if its operation has no time left."""
 
 
 class RingBucket[T](Bucket[T]):
@@ -75,12 +72,14 @@ class RingBucket[T](Bucket[T]):
     def _is_affected_by_move(self) -> bool:
         return self.name in self._durable.markers or self.name in self._durable.moved
 
-    async def _confirm(self, *, has_written: bool, consistency_one: bool = False) -> None:
+    async def _confirm(
+        self, deadline: float, *, has_written: bool, consistency_one: bool = False
+    ) -> None:
         """Raise if a move has made the result of an operation void."""
         # Level `one` has to work on a node that is cut off from all others, so it can't look.
         if not consistency_one and self._must_look():
-            look = self._fences.require_open(self.name, FENCE_TIMEOUT, has_written=has_written)
-            await in_node(look)
+            wait = deadline - self._clock.now()
+            await in_node(self._fences.require_open(self.name, wait, has_written=has_written))
         if self._is_affected_by_move():
             self._durable.confirm(self.name, is_on_engine=False, has_written=has_written)
 
@@ -99,13 +98,14 @@ class RingBucket[T](Bucket[T]):
     @in_caller
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         self._check("kv.read")
+        deadline = self._driver.deadline_after(wait)
         mirror = self._driver.mirror_reader
         if mirror is not None and mirror.is_available():
             await checkpoint()
             if entries := mirror.read(f"get {self.name}", (self._prefix + key,)):
+                await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
                 return entries[0]
 
-        deadline = self._driver.deadline_after(wait)
         begin = self._read_starter(key, consistency_one, deadline)
         entry = await self._driver.run_on_path(
             StoreCoordinator.run,
@@ -115,7 +115,7 @@ class RingBucket[T](Bucket[T]):
             consistency_one=consistency_one,
             is_get=True,
         )
-        await self._confirm(has_written=False, consistency_one=consistency_one)
+        await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
         assert entry is None or isinstance(entry, bytes)
         return entry
 
@@ -134,15 +134,15 @@ class RingBucket[T](Bucket[T]):
         self, keys: Sequence[bytes], consistency_one: bool, wait: float
     ) -> list[Any]:
         """Read keys in concurrent groups, and then reread those whose result was inconclusive."""
+        deadline = self._driver.deadline_after(wait)
         mirror = self._driver.mirror_reader
         if mirror is not None and mirror.is_available():
             await checkpoint()
             if found := mirror.read(f"get_many {self.name}", [self._prefix + key for key in keys]):
+                await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
                 return found
 
         slots_and_names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
-        deadline = self._driver.deadline_after(wait)
-
         group_reads = []
         for start in range(0, len(slots_and_names), limits.KV_BATCH_MAX):
             group = slots_and_names[start : start + limits.KV_BATCH_MAX]
@@ -179,7 +179,7 @@ class RingBucket[T](Bucket[T]):
         for result in results:
             if isinstance(result, MicroosError):
                 raise result
-        await self._confirm(has_written=False, consistency_one=consistency_one)
+        await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
         return results
 
     def _read_starter(self, key: bytes, consistency_one: bool, deadline: float) -> BeginOperation:
@@ -222,9 +222,12 @@ class RingBucket[T](Bucket[T]):
                 size,
                 consistency_one=consistency_one,
             )
+        except ConflictError:
+            await self._confirm(deadline, has_written=False)  # The error tells of the key's state.
+            raise
         finally:
             self._invalidate((key,))  # Even a failed or cancelled write may have taken effect.
-        await self._confirm(has_written=True, consistency_one=consistency_one)
+        await self._confirm(deadline, has_written=True, consistency_one=consistency_one)
         assert isinstance(new_version, int)
         return Version(new_version)
 
@@ -257,7 +260,8 @@ class RingBucket[T](Bucket[T]):
                     size,
                     consistency_one=consistency_one,
                 )
-                await self._confirm(has_written=True, consistency_one=consistency_one)
+                if not all(isinstance(each, MicroosError) for each in outcomes):
+                    await self._confirm(deadline, has_written=True, consistency_one=consistency_one)
                 results += outcomes
                 self._writes.report_progress(size)
             except MicroosError as error:
@@ -348,7 +352,7 @@ class RingBucket[T](Bucket[T]):
             await driver.run_on_path(update_on_path, needs_loop=needs_loop)
         finally:
             self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
-        await self._confirm(has_written=True)
+        await self._confirm(deadline, has_written=True)
 
     @in_caller
     async def _increment(
@@ -389,7 +393,7 @@ class RingBucket[T](Bucket[T]):
             ) from error
         finally:
             self._invalidate((encoded_key,))
-        await self._confirm(has_written=True)
+        await self._confirm(deadline, has_written=True)
         assert isinstance(counter, CounterValue)
         return counter.value
 
@@ -404,7 +408,7 @@ class RingBucket[T](Bucket[T]):
             return core.scan(name_prefix, after_name, deadline=deadline, now=now)
 
         page = await self._driver.run(f"scan {self.name}", begin, deadline)
-        await self._confirm(has_written=False)
+        await self._confirm(deadline, has_written=False)
         assert isinstance(page, ScanPage)
         keys = [name.removeprefix(self._prefix) for name in page.names]
         return ScanPage(keys, page.is_last)

@@ -1,8 +1,16 @@
 """The log's record of buckets: names make room for new ones, and every node hears of a move."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
-from microos.errors import LimitError, RejectedError, UnavailableError, UncertainError
+from microos.errors import (
+    LimitError,
+    NoQuorumError,
+    RejectedError,
+    UnavailableError,
+    UncertainError,
+)
 from microos.kv._buckets import Buckets
 from microos.kv._durable.state_machine import (
     DurableNames,
@@ -139,3 +147,29 @@ def test_no_node_uses_the_source_of_a_move_even_if_it_was_away(fault: str, numbe
             await cluster.sleep(0.05)
 
     run_cluster(scenario, 5, first=4)
+
+
+@pytest.mark.slow
+def test_a_stale_node_only_uses_a_bucket_while_it_can_read_the_fence() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        await cluster.sleep(30.0)
+        bucket = cluster[2].kv.bucket("stock", int)
+        await bucket.put("book", 1)
+        buckets = cluster[2].kv._buckets
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(type(cluster[2]._kernel.log), "is_stale", True)
+            cluster.crash(0)
+            assert await bucket.get("book") == 1
+
+            await cluster.sleep(2.0)
+            patch.setattr(buckets.ring_fences, "get", AsyncMock(side_effect=NoQuorumError("away")))
+            with pytest.raises(UnavailableError):
+                await bucket.get("book")
+            with pytest.raises(UnavailableError):
+                await bucket.put("book", 3, if_version=0)
+            with pytest.raises(UncertainError):
+                await bucket.delete("book")
+
+    run_cluster(scenario, 3)

@@ -375,8 +375,9 @@ async def test_a_node_that_has_missed_a_move_does_not_use_the_engine(
         assert await stock(stale, False).incr("mug") == 1
 
 
+@pytest.mark.parametrize("is_full", [False, True])
 async def test_a_node_that_has_missed_a_move_does_not_use_the_ring(
-    redis_url: str, monkeypatch: pytest.MonkeyPatch
+    is_full: bool, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with (
         opened({"backend": private(redis_url)}) as node,
@@ -385,7 +386,12 @@ async def test_a_node_that_has_missed_a_move_does_not_use_the_ring(
         cut_off(stale, monkeypatch)
         bucket = stock(stale, False)
         await bucket.put_many(STOCK)
-        await admin(node, "kv.move", bucket="stock", destination="engine")
+        await stale.kv.bucket("other").put("large", bytes(100_000))
+        with monkeypatch.context() as patch:
+            for each in (node, stale) if is_full else ():
+                store = each.kv._buckets.driver.core.replica.store
+                patch.setattr(store, "size_max", store.size)
+            await admin(node, "kv.move", bucket="stock", destination="engine")
         for read in (bucket.get("book"), bucket.get_many(STOCK), bucket.list_keys()):
             with pytest.raises(UnavailableError, match="out of touch"):
                 await read
