@@ -59,9 +59,12 @@ def check_release(plan: NodePlan, server: AppServer, registry: SiblingRegistry) 
     if before:
         if all(each.release == own.release for each in before):
             warn_if_release_is_unchanged(min(each.started_at for each in before))
-    elif server.former_pid is not None and plan.wants_runner:
-        # The former server has another temporary directory, or has been stopped already.
-        warn_if_release_is_unchanged(time.time() - (platform.process_age(server.former_pid) or 0.0))
+    elif (
+        plan.wants_runner and server.former_pid and (age := platform.process_age(server.former_pid))
+    ):
+        # The former server has another temporary directory, or is stopping already. Once it has
+        # exited, nothing says when it loaded its code, and any release would look unchanged.
+        warn_if_release_is_unchanged(time.time() - age)
 
 
 def warn_if_release_is_unchanged(since: float) -> None:

@@ -295,6 +295,28 @@ def test_a_web_server_warns_only_of_a_reload_that_changes_nothing(
     eventually(lambda: "node.release_unchanged" in site.run("microos doctor; true"), "doctor knows")
 
 
+def test_new_code_that_loads_after_the_old_master_has_exited_is_no_alarm(site: Deployment) -> None:
+    site.write({"mysite/wsgi.py": WSGI})
+    site.path.unlink()
+    site.path = site.root / "one"
+    old = start(site, f"env -u PWD {GUNICORN.replace('--workers 2', '--workers 1')}")
+    [worker] = site.processes("worker")
+    master = int(worker.server.split()[0])
+    slow_import = (
+        "import os, time\nprint('importing', flush=True)\n"
+        f"while os.path.exists('/proc/{master}'): time.sleep(0.05)\n"
+    )
+    site.write({"mysite/wsgi.py": slow_import + WSGI})
+
+    os.kill(master, signal.SIGUSR2)
+    site.wait_for_log("importing")
+    os.kill(master, signal.SIGTERM)
+    old.wait()
+
+    eventually(lambda: any(each.runner for each in site.processes("worker")), "it has loaded")
+    assert "node.release_unchanged" not in site.log
+
+
 @pytest.mark.parametrize("is_same", [True, False], ids=["moved", "unrelated"])
 def test_only_the_same_celery_application_is_told_that_it_has_left_its_data(
     is_same: bool, tmp_path: Path
