@@ -210,7 +210,7 @@ class Entries:
         previous = self._previous(entry)
         return ReportedEntry(
             name,
-            _text(_expression_of(schedule)),
+            _text(expression_of(schedule)),
             _text(getattr(schedule, "tz", None) or self._app.timezone),
             last_tick=_timestamp(entry.last_run_at),
             next_tick=_next_tick(schedule, entry.last_run_at),
@@ -258,7 +258,7 @@ def _all_entries(scheduler: Any) -> Iterable[Any]:
         yield from list((scheduler.schedule or {}).values())
 
 
-def _expression_of(schedule: Any) -> str:
+def expression_of(schedule: Any) -> str:
     if type(schedule) is schedules.schedule:
         return f"every {schedule.run_every}"
     # Celery keeps a crontab's fields as they were written, but only under private names.

@@ -61,6 +61,11 @@ def identity_of(app: Any) -> Identity:
     return Identity(election, tuple(f"{name}-{queue}" for queue in others))
 
 
+def folder_of(app: Any) -> Path | None:
+    """Return the folder from which an application has been imported, if that is known."""
+    return _import_root(_module_of(app))
+
+
 def queue_of(app: Any, task: str, options: Mapping[str, Any] | None = None) -> str:
     """Return the queue to which a task is sent, as far as that is known without its arguments."""
     declared = app.tasks.get(task)

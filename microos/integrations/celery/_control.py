@@ -1,9 +1,12 @@
 """Celery's remote commands, which their sender carries out instead of broadcasting them."""
 
+import signal
 import threading
 import time
+from contextlib import suppress
 from typing import Any
 
+from celery.platforms import signals
 from celery.utils.functional import maybe_list
 from kombu import serialization
 from kombu.exceptions import OperationalError
@@ -34,7 +37,10 @@ def run_command(message: dict[str, Any]) -> None:
         replies = [{name: reply} for name, reply in _inspect(command, message["headers"]).items()]
     elif command["method"] == "revoke":
         ids = [str(id) for id in maybe_list(arguments["task_id"])]
-        revoke(ids, terminate=bool(arguments.get("terminate")))
+        terminate = bool(arguments.get("terminate"))
+        if terminate:
+            _warn_of_signal(arguments.get("signal") or signal.SIGTERM)
+        revoke(ids, terminate=terminate)
         replies = [{SERVICE: {"ok": f"tasks {ids} flagged as revoked"}}]
     else:
         raise NotImplementedError(
@@ -51,6 +57,18 @@ def run_command(message: dict[str, Any]) -> None:
         }
         for reply in replies
     ]
+
+
+def _warn_of_signal(name: str | int) -> None:
+    """Warn of a signal that a task could survive on Celery, such as that of the soft time limit."""
+    with suppress(AttributeError, TypeError):  # There is no such signal.
+        if signals.signum(name) in (signal.SIGTERM, signal.SIGKILL):
+            return
+    logger.warning(
+        "%s can't send a task the signal %r, so `revoke` ends it without letting it clean up; to "
+        "let a task end by itself, have it check a flag, as `AbortableTask` does",
+        *(URL, name),
+    )
 
 
 def take_reply() -> dict[str, Any] | None:

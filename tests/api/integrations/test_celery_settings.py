@@ -71,6 +71,15 @@ def test_every_task_attribute_is_classified() -> None:
     assert names - known.TASK_ATTRIBUTES.keys() == set()
 
 
+def test_a_rate_limit_causes_a_warning_if_it_can_make_a_task_expire(start: Start) -> None:
+    entries = {"often": {"task": "shop.ship", "schedule": 1, "options": {"expires": 5}}}
+
+    assert not start({"rate_limit": "1/s"})
+    assert not start({"expires": 5}, beat_schedule=entries)
+    assert "shop.ship" in start({"rate_limit": "1/s", "expires": 5})
+    assert "shop.ship" in start({"rate_limit": "1/s"}, beat_schedule=entries)
+
+
 def test_every_option_of_the_redis_transport_is_harmless_or_explained(start: Start) -> None:
     options = dict.fromkeys(redis.SentinelChannel.from_transport_options)
     del options["body_encoding"], options["deadletter_queue"]  # Every virtual transport has these.

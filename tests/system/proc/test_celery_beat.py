@@ -282,6 +282,40 @@ def test_entries_that_lose_to_an_application_of_the_same_name_are_reported(
     assert site.journal("init") == ["init"]
 
 
+def test_an_application_with_other_tasks_is_reported_at_once(new_site: NewSite) -> None:
+    site = new_site(
+        NAMESAKES
+        + dedent("""
+            _beat_rivals.PATIENCE = float("inf")
+            for name in ("send", "bounce", "purge") if SECOND else ("ship", "bill", "refund"):
+                @app.task(name=f"tasks.{name}")
+                def work(): ...
+            app.conf.beat_schedule = {name: {"task": f"tasks.{name}", "schedule": 3600}}
+        """)
+    )
+    start_namesakes(site)
+
+    eventually(lambda: "nobody runs these entries: purge" in site.log, "an error is logged")
+
+
+@pytest.mark.parametrize("field", ["args", "schedule"])
+def test_entries_that_only_differ_in_a_detail_are_reported(new_site: NewSite, field: str) -> None:
+    site = new_site(
+        NAMESAKES
+        + dedent(f"""
+            entry = {{"task": "tasks.tick", "schedule": 3600, "args": ["shop"]}}
+            if SECOND:
+                @app.task(name="mail.send")
+                def send(): ...
+                entry[{field!r}] = {{"schedule": 1800, "args": ["mail"]}}[{field!r}]
+            app.conf.beat_schedule = {{"hourly": entry}}
+        """)
+    )
+    start_namesakes(site)
+
+    eventually(lambda: "only one version of it runs" in site.log, "an error is logged")
+
+
 @pytest.mark.parametrize("pattern", ["*", "tasks.*"])
 def test_applications_of_the_same_name_that_route_everything_apart_both_tick(
     new_site: NewSite, pattern: str
