@@ -55,7 +55,7 @@ class Fixture:
         return {f"{kind}-{stage}" for stage in self.stages if self.format > 1}
 
     async def assert_is_in(self, node):
-        found = await workload.read_contents(node, self.stages)
+        found = await workload.read_contents(node, self.stages, self.format)
         for part, saved in self.contents.items():
             assert found[part] == saved, part
 
@@ -98,6 +98,8 @@ async def assert_work_continues(cluster, shop, fixture):
 
     assert (await node.auth.accounts.authenticate("snapshot", workload.PASSWORD)).is_user
     for stage, login in fixture.logins.items():
+        if fixture.format == 1:  # Its clients had no `login_scopes`, which the operator must set.
+            await node.auth.accounts.update(f"{stage}-app", login_scopes=["orders:read"])
         token = await node.auth.logins.refresh(
             f"{stage}-app", login["refresh"], secret=login["secret"]
         )
@@ -210,7 +212,7 @@ def test_a_real_node_opens_a_directory_years_later_at_another_address(format, tm
         shop.unblocked.set()
         async with microos.open(shop.service, settings=settings) as node:
             await node.wait_ready(60)
-            found = await workload.read_contents(node, fixture.stages)
+            found = await workload.read_contents(node, fixture.stages, format)
             for part in ("config", "accounts", "rules", "filler events"):
                 assert found[part] == fixture.contents[part], part
             for id in unfinished:

@@ -142,7 +142,7 @@ class Recording:
 
     async def read(self, name: str) -> None:
         """Save what this release says that the cluster holds."""
-        contents = await workload.read_contents(self.cluster[0], self.stages)
+        contents = await workload.read_contents(self.cluster[0], self.stages, FORMAT)
         facts = {"time": self.time, "stages": self.stages, **self.facts}
         lines = [f"{json.dumps(key)}: {json.dumps(each)}" for key, each in contents.items()]
         text = f'{{"facts": {json.dumps(facts)}, "contents": {{\n' + ",\n".join(lines) + "\n}}\n"

@@ -214,7 +214,7 @@ def read_config(node: Any, stages: list[str]) -> dict[str, Any]:
     return {
         name: {
             "value": node.config.get(name),
-            "audit": [fields(each, "version time author") for each in node.config.audit(name)],
+            "audit": [fields(each, "version time") for each in node.config.audit(name)],
             "history": [fields(each, versions) for each in node.config.history(name, secrets=True)],
         }
         for name in names
@@ -273,13 +273,13 @@ async def read_task(node: Any, id: str) -> dict[str, Any]:
     return task
 
 
-async def read_contents(node: Any, stages: list[str]) -> dict[str, Any]:
-    """Return everything that the stages have stored, as JSON types."""
+async def read_contents(node: Any, stages: list[str], format: int) -> dict[str, Any]:
+    """Return everything that the stages have stored in a format, as JSON types."""
     contents = {"config": read_config(node, stages), **read_accounts(node, stages)}
     contents |= await read_events(node)
     owners = {stage: node.sync.owner(f"held-{stage}") for stage in stages}
     contents["locks"] = {stage: owner and owner.token for stage, owner in owners.items()}
-    if hasattr(node, "tasks"):
+    if format > 1:
         contents["keys"] = await read_keys(node, stages)
         ids = [f"{kind}-{stage}" for stage in stages for kind in TASKS]
         contents["tasks"] = {id: await read_task(node, id) for id in ids}
