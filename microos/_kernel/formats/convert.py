@@ -48,7 +48,7 @@ _decode_fields: Decoder[list[msgspec.Raw]] = Decoder(list[msgspec.Raw])
 class UndecodableEntry(NamedTuple):
     """An entry that its own release applied, but that we can't."""
 
-    index: int
+    log_index: int
     state_machine: int
     reason: str
 
