@@ -47,6 +47,8 @@ class PatchDocument(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     None matches anything. Entries of format 6 and earlier lack it.
     """
+    sorts_keys: bool = False
+    """Only true in entries of format 1, whose documents didn't keep the order of their keys."""
 
 
 class DeleteDocument(msgspec.Struct, frozen=True, array_like=True, tag=3):

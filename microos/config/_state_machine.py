@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from microos._base import limits
-from microos._base.encoding.codec import Decoder, encode_in_order
+from microos._base.encoding.codec import Decoder, encode, encode_in_order
 from microos._base.security.audit import AuditRecord, AuditSnapshot, AuditTrail
 from microos._base.timing.hlc import to_unix_time
 from microos._base.types import Revision, SessionId, Version, pack_position
@@ -405,6 +405,8 @@ def _document_after(command: ConfigCommand, current: StoredDocument | None) -> b
         case PatchDocument():
             value = decode_plain(command.value)
             document = _set_field(current, (command.name, *command.path), value)
+            if command.sorts_keys:
+                document = encode(_decode_value(document))
     if command.limits_values:
         _check_values(command.name, document, current)
     return document

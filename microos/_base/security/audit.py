@@ -64,9 +64,12 @@ class AuditContext(msgspec.Struct, frozen=True, array_like=True):
     """The account that made the change, or the service if application code made it."""
     node: Text
     """The name of the submitting node."""
+    revision: Number | None = None
+    """Replaces the record's revision. Only format 1 needs it, whose snapshots don't have any."""
 
     def record(self, revision: int, action: str, target: str, details: str) -> AuditRecord:
         """Build the audit record for a change made in this context."""
+        revision = revision if self.revision is None else self.revision
         return AuditRecord(self.time / 1000, self.by, self.node, action, target, details, revision)
 
 

@@ -4,6 +4,8 @@ Format 1 has locks, config, events, consumer groups and accounts. Its events nee
 structs here are those of format 1, and what we write in their place are arrays of format 2.
 """
 
+import re
+from collections.abc import Sequence
 from itertools import starmap
 from typing import Any
 
@@ -25,6 +27,7 @@ _ACCOUNTS = 6
 
 # Commands.
 _RAISE_LEVEL = 5
+_PATCH = 2
 _REPORT = 3
 _CREATE_ACCOUNT = 1
 _UPDATE_ACCOUNT = 2
@@ -35,6 +38,12 @@ _CLUSTER_VERSION = 1
 
 _AUDIT_RECORDS = 10_000
 _LOGIN_ACTIONS = ("log in", "end login", "revoke token")
+_REWORDED = {
+    "set mode of the rules": "set policy mode",
+    "its code was used again": "authorization code reuse detected",
+    "an old refresh token was used again": "refresh token reuse detected",
+}
+_NEW_SCOPES = re.compile(r"(?<=scopes: ).*?(?=, |$)")
 _NEVER = (1 << 62) - 1
 """A Unix time in milliseconds that no clock reaches."""
 
@@ -82,24 +91,26 @@ class Conversion(Step):
 
     def command(self, command: LogCommand, stamp: CommandStamp) -> LogCommand:
         number = command.state_machine
-        if number == _CONFIG:
-            return replace(command, body=in_config_command(command.body, self._bind_secret))
-        if number not in (_SYSTEM, _GROUPS, _ACCOUNTS):
+        if number not in (_SYSTEM, _CONFIG, _GROUPS, _ACCOUNTS):
             return command
 
-        body = _decode(command.body)
+        data = command.body
+        body = _decode(in_config_command(data, self._bind_secret) if number == _CONFIG else data)
         tag = body[0]
         if (number, tag) == (_SYSTEM, _RAISE_LEVEL):
             body[1] = min(body[1], _CLUSTER_VERSION)
+        elif (number, tag) == (_CONFIG, _PATCH):
+            body = [tag, *msgspec.structs.astuple(msgspec.convert(body, _Patch))]
+            body += (False, None, True)  # `limits_values`, `if_dotted_keys` and `sorts_keys`.
         elif (number, tag) == (_GROUPS, _REPORT):
             body[4] = [_progress(each) for each in body[4]]
-        elif number == _ACCOUNTS and tag in (_CREATE_ACCOUNT, _UPDATE_ACCOUNT):
-            body[2] = self._account(msgspec.convert(body[2], _Account))
         elif (number, tag) == (_ACCOUNTS, _ADD_KEY):
             self._note_signing_keys()
             return replace(command, body=b"")
-        else:
-            return command
+        elif number == _ACCOUNTS:
+            body[1] = _context(*body[1][:3])
+            if tag in (_CREATE_ACCOUNT, _UPDATE_ACCOUNT):
+                body[2] = self._account(msgspec.convert(body[2], _Account))
         return replace(command, body=encode_in_order(body))
 
     def _bind_secret(self, ciphertext: bytes, context: tuple[str, ...]) -> bytes:
@@ -111,16 +122,12 @@ class Conversion(Step):
         if state.keys:
             self._note_signing_keys()
 
-        # Logins get a trail of their own. The two are merged by revision, which these records
-        # lack, so they are numbered. No entry has more than one, so all later revisions are higher.
         changes = AuditTrail(_AUDIT_RECORDS)
         logins = AuditTrail(_AUDIT_RECORDS)
-        for number, old in enumerate(state.audit, start=1):
-            if old.action == "replace signing key":
-                continue  # A member that still has these in its log drops them too.
-            action = "set policy mode" if old.action == "set mode of the rules" else old.action
-            trail = logins if action in _LOGIN_ACTIONS else changes
-            trail.append(old.context.record(number, action, old.target, old.details))
+        for old in state.audit:
+            # A member that still has the signing keys in its log gets no records of them either.
+            if old.action != "replace signing key":
+                (logins if old.action in _LOGIN_ACTIONS else changes).append(old.record())
 
         return encode_in_order(
             (
@@ -140,12 +147,9 @@ class Conversion(Step):
 
     def _account(self, account: _Account) -> _Account:
         """Return an account that may perform the same admin operations as before."""
-        # The old names stay, because the application's rules and endpoints may ask for them too.
-        # One that happens to have the prefix granted nothing, and mustn't start to.
-        kept = [scope for scope in account.scopes if not scope.startswith(_PLATFORM_PREFIX)]
-        added = [_PLATFORM_PREFIX + scope for scope in _PLATFORM_SCOPES if scope in kept]
-        scopes = [*kept, *added][:_SCOPES_MAX]
-        if lost := sorted({*account.scopes, *added} - {*scopes}):
+        wanted = _scopes(account.scopes)
+        scopes = wanted[:_SCOPES_MAX]
+        if lost := sorted({*account.scopes, *wanted} - {*scopes}):
             self.dropped.add(f"the scopes {' '.join(lost)} of the account {account.name!r}")
 
         if account.redirects:
@@ -210,6 +214,17 @@ def _lock_state(data: bytes) -> bytes:
 
 
 # Config.
+
+
+class _Patch(msgspec.Struct, frozen=True, array_like=True, tag=_PATCH):
+    namespace: str
+    name: str
+    path: list[str]
+    value: bytes
+    if_version: int | None = None
+    author: str = ""
+    hlc: int = 0
+    reason: str = ""
 
 
 class _ConfigChange(msgspec.Struct, frozen=True, array_like=True):
@@ -301,10 +316,22 @@ class _Account(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _AccountChange(msgspec.Struct, frozen=True, array_like=True):
-    context: AuditContext
+    context: tuple[int, str, str]
     action: str
     target: str
     details: str = ""
+
+    def record(self) -> AuditRecord:
+        """Return the record that a member gets if it still has this change in its log."""
+        details = _REWORDED.get(self.details, self.details)
+        if self.action in ("add rule", "remove rule"):
+            details = details.replace(" to everybody", " to anyone")
+        elif self.action == "change account":
+            details = _NEW_SCOPES.sub(
+                lambda old: " ".join(sorted(_scopes(old[0].split()))), details
+            )
+        action = _REWORDED.get(self.action, self.action)
+        return _context(*self.context).record(0, action, self.target, details)
 
 
 class _AccountState(msgspec.Struct, frozen=True, array_like=True):
@@ -321,6 +348,22 @@ class _AccountState(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decode_accounts: Decoder[_AccountState] = Decoder(_AccountState)
+
+
+def _context(time: int, by: str, node: str) -> AuditContext:
+    """Return a context whose record has the same revision, whether it is replayed or restored.
+
+    Revisions order the records of all trails. So does the time. Its low 38 bits stay below every
+    position in the log, and don't wrap between 2022 and the end of 2030.
+    """
+    return AuditContext(time, by, node, revision=time % (1 << 38))
+
+
+def _scopes(old: Sequence[str]) -> list[str]:
+    # The old names stay, because the application's rules and endpoints may ask for them too.
+    # One that happens to have the prefix granted nothing, and mustn't start to.
+    kept = [scope for scope in old if not scope.startswith(_PLATFORM_PREFIX)]
+    return [*kept, *(_PLATFORM_PREFIX + scope for scope in _PLATFORM_SCOPES if scope in kept)]
 
 
 def _login(fields: list[Any]) -> tuple[object, ...]:

@@ -6,6 +6,7 @@ from msgspec.msgpack import decode, encode
 from microos._kernel.formats import format1
 from microos._kernel.formats.step import Part, StoredKeys
 from microos.auth._state_machine import AuthStateMachine
+from microos.config._state_machine import ConfigStateMachine
 from microos.event._groups.state_machine import GroupStateMachine
 from microos.raft.entry import CommandStamp, LogCommand
 from microos.raft.sessions import CLUSTER_VERSION
@@ -63,7 +64,7 @@ def test_the_operator_hears_of_a_client_that_needs_login_scopes(step):
 def test_signing_keys_go_and_the_other_audit_records_stay_in_order(step):
     key = ("k", bytes(32), b"sealed", 0, 0)
     actions = ("create account", "replace signing key", "log in", "set mode of the rules")
-    audit = [(CONTEXT, action, "ann", "") for action in actions]
+    audit = [((1000 * n, "", "n0"), action, "ann", "") for n, action in enumerate(actions)]
     auth = restored(step, AuthStateMachine(), accounts_state(keys=[key], audit=audit))
 
     records = sorted((*auth.login_audit, *auth.audit), key=lambda record: record.revision)
@@ -71,6 +72,33 @@ def test_signing_keys_go_and_the_other_audit_records_stay_in_order(step):
     assert not auth.keys
     assert translated(step, 6, 4, CONTEXT, key, "") == b""
     assert step.dropped
+
+
+def test_audit_records_are_the_same_from_a_snapshot_and_from_the_log(step):
+    from_log = AuthStateMachine()
+    for body in (
+        (1, CONTEXT, ("ann",)),
+        (2, CONTEXT, ("ann", "", ["admin", "orders"], (), {"a": "b"}, False, False, 1)),
+        (5, CONTEXT, ("shop.*", True, "")),
+    ):
+        from_log.apply(7, translated(step, 6, *body), STAMP)
+    audit = [
+        (CONTEXT, "create account", "ann", ""),
+        (CONTEXT, "change account", "ann", "scopes: admin orders, metadata"),
+        (CONTEXT, "add rule", "1", "rule 1 allows shop.* to everybody"),
+    ]
+
+    from_snapshot = restored(step, AuthStateMachine(), accounts_state(audit=audit))
+
+    assert list(from_snapshot.audit) == list(from_log.audit)
+
+
+def test_a_patch_leaves_the_keys_sorted(step):
+    config = ConfigStateMachine()
+    config.apply(7, translated(step, 2, 1, "app", "db", encode({"port": 1})), STAMP)
+    config.apply(7, translated(step, 2, 2, "app", "db", ["host"], encode("a")), STAMP)
+
+    assert list(decode(config.get("app", "db").document)) == ["host", "port"]
 
 
 def test_offsets_with_flags_are_committed(step):
