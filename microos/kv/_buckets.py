@@ -21,7 +21,7 @@ from microos.kv._memory.bucket import (
     find_buckets,
 )
 from microos.kv._memory.driver import StoreDriver
-from microos.kv._move_fence import MoveFences, outwait_other_nodes
+from microos.kv._move_fence import MoveFences, outwait_other_nodes, ring_fence_keys
 from microos.ring.entry import FENCES_BUCKET, is_evictable, is_tombstone
 
 if TYPE_CHECKING:
@@ -56,10 +56,18 @@ class Buckets:
         self._engines = engines
         self._near_cache = near_cache
         self._fences = MoveFences(kernel, self._has_ring_fence)
-        self.ring_fences = self.internal(FENCES_BUCKET, bool)
+        self._ring_fences = self.internal(FENCES_BUCKET, bool)
 
-    async def _has_ring_fence(self, name: str, wait: float) -> bool:
-        return bool(await self.ring_fences.get(name, timeout=wait))
+    async def _has_ring_fence(self, name: str, wait: float, slot: int) -> bool:
+        key = next(key for each, key in ring_fence_keys(name) if each == slot)
+        return bool(await self._ring_fences.get(key, timeout=wait))
+
+    async def set_ring_fence(self, name: str, wait: float, *, is_closed: bool) -> None:
+        keys = [key for _, key in ring_fence_keys(name)]
+        if is_closed:
+            await self._ring_fences.put_many(dict.fromkeys(keys, True), timeout=wait)
+        else:
+            await self._ring_fences.delete_many(keys, timeout=wait)
 
     async def outwait_other_nodes(self) -> None:
         await outwait_other_nodes(self._kernel)

@@ -9,10 +9,14 @@ stale looks for that key after an operation, and refuses the bucket if it is the
 Other nodes never look. Whatever a node relies on, a fresh log or a look, is of a limited age, and
 the move waits that long before it copies a key.
 
+A key must stay available for as long as its own owners are. So the ring has a fence in every slot,
+and a node looks in the slot that has just answered it.
+
 Threads: any. Each change of the state is one assignment.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from itertools import count
 from math import inf
 
 from microos._base import limits
@@ -20,12 +24,27 @@ from microos._kernel.consensus.client.group import FRESHNESS_INTERVAL
 from microos._kernel.consensus.feed.protocol import CONFIRMATION_AGE
 from microos._kernel.kernel import Kernel
 from microos.errors import MicroosError, UnavailableError, UncertainError
+from microos.ring.entry import FENCES_BUCKET
+from microos.ring.ring import SLOTS, seed_of, slot_of
 
 LOOK_AGE_MAX = 1.0
 """Seconds for which a node relies on having found no fence."""
 
 LOOK_TIMEOUT_MIN = 1.0
 """Seconds that a look may take, even if its operation has no time left."""
+
+
+def ring_fence_keys(bucket: str) -> Iterator[tuple[int, str]]:
+    """Yield each slot, in no order, with the key of a bucket's fence there."""
+    seed = seed_of(FENCES_BUCKET)
+    remaining = set(range(SLOTS))
+    for number in count():
+        key = f"{bucket} {number}"
+        if (slot := slot_of(seed, key.encode())) in remaining:
+            remaining.remove(slot)
+            yield slot, key
+            if not remaining:
+                return
 
 
 async def outwait_other_nodes(kernel: Kernel) -> None:
@@ -39,10 +58,11 @@ class MoveFences:
     """One node's view of the fences in the ring, or on one engine.
 
     Args:
-        exists: Returns whether a bucket has a fence, and takes its name and a timeout.
+        exists: Returns whether a bucket has a fence, and takes its name, a timeout and, in the
+            ring, a slot.
     """
 
-    def __init__(self, kernel: Kernel, exists: Callable[[str, float], Awaitable[bool]]) -> None:
+    def __init__(self, kernel: Kernel, exists: Callable[..., Awaitable[bool]]) -> None:
         self._log = kernel.log
         self._clock = kernel.runtime.clock
         self._exists = exists
@@ -52,12 +72,12 @@ class MoveFences:
         """Return whether a move may be copying the bucket without this node's knowledge."""
         return self._log.is_stale and self._clock.now() >= self._open_until.get(bucket, -inf)
 
-    async def require_open(self, bucket: str, wait: float, *, has_written: bool) -> None:
+    async def require_open(self, bucket: str, wait: float, *slot: int, has_written: bool) -> None:
         """Raise if a bucket has a fence, or if the look fails."""
         # The age counts from before the read, because the response may be delayed.
         now = self._clock.now()
         try:
-            if await self._exists(bucket, max(wait, LOOK_TIMEOUT_MIN)):
+            if await self._exists(bucket, max(wait, LOOK_TIMEOUT_MIN), *slot):
                 raise UnavailableError(
                     f"`microos kv move` has closed bucket {bucket!r} here, and this node is out "
                     "of touch with the cluster; restore its connection or the quorum",

@@ -130,14 +130,14 @@ async def discard_source(buckets: Buckets, name: str, to_engine: bool, wait: flo
 async def _open_only(buckets: Buckets, name: str, to_engine: bool, wait: float) -> None:
     """Remove the fence at a bucket's destination, and make sure that its source has one."""
     if not to_engine:
-        await buckets.ring_fences.delete(name, timeout=wait)
+        await buckets.set_ring_fence(name, wait, is_closed=False)
         # A move has set it long ago. This is for discarded keys, whose engine may be gone.
         with suppress(MicroosError):
             await buckets.markers_of(name).set_fence(name, min(wait, LOG_WAIT), is_closed=True)
         return
     await buckets.markers_of(name).set_fence(name, wait, is_closed=False)
     if name in buckets.durable.declared.moved:
-        await buckets.ring_fences.put(name, True, timeout=wait)
+        await buckets.set_ring_fence(name, wait, is_closed=True)
 
 
 def _no_keys_error(name: str) -> RejectedError:
@@ -284,7 +284,7 @@ class BucketMove:
         """Stop the nodes that haven't heard of the move, where no marker does."""
         await self._markers.set_fence(self._name, self._wait, is_closed=True)
         if not self._is_durable:
-            await self._buckets.ring_fences.put(self._name, True, timeout=self._wait)
+            await self._buckets.set_ring_fence(self._name, self._wait, is_closed=True)
         await self._buckets.outwait_other_nodes()
 
     def _require_marker(self, marker: bytes) -> None:

@@ -73,13 +73,13 @@ class RingBucket[T](Bucket[T]):
         return self.name in self._durable.markers or self.name in self._durable.moved
 
     async def _confirm(
-        self, deadline: float, *, has_written: bool, consistency_one: bool = False
+        self, key: bytes, deadline: float, *, has_written: bool, consistency_one: bool = False
     ) -> None:
-        """Raise if a move has made the result of an operation void."""
+        """Raise if a move has made void what the owners of a key have answered."""
         # Level `one` has to work on a node that is cut off from all others, so it can't look.
         if not consistency_one and self._must_look():
-            wait = deadline - self._clock.now()
-            await in_node(self._fences.require_open(self.name, wait, has_written=has_written))
+            wait, slot = deadline - self._clock.now(), slot_of(self._seed, key)
+            await in_node(self._fences.require_open(self.name, wait, slot, has_written=has_written))
         if self._is_affected_by_move():
             self._durable.confirm(self.name, is_on_engine=False, has_written=has_written)
 
@@ -103,7 +103,9 @@ class RingBucket[T](Bucket[T]):
         if mirror is not None and mirror.is_available():
             await checkpoint()
             if entries := mirror.read(f"get {self.name}", (self._prefix + key,)):
-                await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
+                await self._confirm(
+                    key, deadline, has_written=False, consistency_one=consistency_one
+                )
                 return entries[0]
 
         begin = self._read_starter(key, consistency_one, deadline)
@@ -115,7 +117,7 @@ class RingBucket[T](Bucket[T]):
             consistency_one=consistency_one,
             is_get=True,
         )
-        await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
+        await self._confirm(key, deadline, has_written=False, consistency_one=consistency_one)
         assert entry is None or isinstance(entry, bytes)
         return entry
 
@@ -139,7 +141,9 @@ class RingBucket[T](Bucket[T]):
         if mirror is not None and mirror.is_available():
             await checkpoint()
             if found := mirror.read(f"get_many {self.name}", [self._prefix + key for key in keys]):
-                await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
+                await self._confirm(
+                    keys[0], deadline, has_written=False, consistency_one=consistency_one
+                )
                 return found
 
         slots_and_names = [(slot_of(self._seed, key), self._prefix + key) for key in keys]
@@ -163,6 +167,7 @@ class RingBucket[T](Bucket[T]):
             reread_entries = await self._run_reads(rereads, consistency_one, reread_deadline)
             for index, entry in zip(undecided, reread_entries, strict=True):
                 entries[index] = entry
+        await self._confirm(keys[0], deadline, has_written=False, consistency_one=consistency_one)
         return entries
 
     async def _run_reads(
@@ -179,7 +184,6 @@ class RingBucket[T](Bucket[T]):
         for result in results:
             if isinstance(result, MicroosError):
                 raise result
-        await self._confirm(deadline, has_written=False, consistency_one=consistency_one)
         return results
 
     def _read_starter(self, key: bytes, consistency_one: bool, deadline: float) -> BeginOperation:
@@ -223,11 +227,13 @@ class RingBucket[T](Bucket[T]):
                 consistency_one=consistency_one,
             )
         except ConflictError:
-            await self._confirm(deadline, has_written=False)  # The error tells of the key's state.
+            await self._confirm(
+                key, deadline, has_written=False
+            )  # The error tells of the key's state.
             raise
         finally:
             self._invalidate((key,))  # Even a failed or cancelled write may have taken effect.
-        await self._confirm(deadline, has_written=True, consistency_one=consistency_one)
+        await self._confirm(key, deadline, has_written=True, consistency_one=consistency_one)
         assert isinstance(new_version, int)
         return Version(new_version)
 
@@ -260,8 +266,15 @@ class RingBucket[T](Bucket[T]):
                     size,
                     consistency_one=consistency_one,
                 )
-                if not all(isinstance(each, MicroosError) for each in outcomes):
-                    await self._confirm(deadline, has_written=True, consistency_one=consistency_one)
+                written = [
+                    key
+                    for (key, _), outcome in zip(batch, outcomes, strict=True)
+                    if not isinstance(outcome, MicroosError)
+                ]
+                if written:
+                    await self._confirm(
+                        written[0], deadline, has_written=True, consistency_one=consistency_one
+                    )
                 results += outcomes
                 self._writes.report_progress(size)
             except MicroosError as error:
@@ -352,7 +365,7 @@ class RingBucket[T](Bucket[T]):
             await driver.run_on_path(update_on_path, needs_loop=needs_loop)
         finally:
             self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
-        await self._confirm(deadline, has_written=True)
+        await self._confirm(key, deadline, has_written=True)
 
     @in_caller
     async def _increment(
@@ -393,7 +406,7 @@ class RingBucket[T](Bucket[T]):
             ) from error
         finally:
             self._invalidate((encoded_key,))
-        await self._confirm(deadline, has_written=True)
+        await self._confirm(encoded_key, deadline, has_written=True)
         assert isinstance(counter, CounterValue)
         return counter.value
 
@@ -408,7 +421,7 @@ class RingBucket[T](Bucket[T]):
             return core.scan(name_prefix, after_name, deadline=deadline, now=now)
 
         page = await self._driver.run(f"scan {self.name}", begin, deadline)
-        await self._confirm(deadline, has_written=False)
+        await self._confirm(after, deadline, has_written=False)
         assert isinstance(page, ScanPage)
         keys = [name.removeprefix(self._prefix) for name in page.names]
         return ScanPage(keys, page.is_last)

@@ -131,7 +131,7 @@ def test_no_node_uses_the_source_of_a_move_even_if_it_was_away(fault: str, numbe
             await cluster.sleep(20.0)
             deadline = buckets.driver.deadline_after(5.0)
             await buckets.durable.record_marker("stock", None, None, deadline, is_on_engine=True)
-            await buckets.ring_fences.put("stock", True)
+            await buckets.set_ring_fence("stock", 5.0, is_closed=True)
             await buckets.outwait_other_nodes()
 
         if fault == "pause":
@@ -164,7 +164,7 @@ def test_a_stale_node_only_uses_a_bucket_while_it_can_read_the_fence() -> None:
             assert await bucket.get("book") == 1
 
             await cluster.sleep(2.0)
-            patch.setattr(buckets.ring_fences, "get", AsyncMock(side_effect=NoQuorumError("away")))
+            patch.setattr(buckets._ring_fences, "get", AsyncMock(side_effect=NoQuorumError("away")))
             with pytest.raises(UnavailableError):
                 await bucket.get("book")
             with pytest.raises(UnavailableError):

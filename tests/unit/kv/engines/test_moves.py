@@ -386,7 +386,7 @@ async def test_a_node_that_has_missed_a_move_does_not_use_the_ring(
         cut_off(stale, monkeypatch)
         bucket = stock(stale, False)
         await bucket.put_many(STOCK)
-        await stale.kv.bucket("other").put("large", bytes(100_000))
+        await stale.kv.bucket("other").put_many(dict.fromkeys("abcdefghij", bytes(500_000)))
         with monkeypatch.context() as patch:
             for each in (node, stale) if is_full else ():
                 store = each.kv._buckets.driver.core.replica.store
