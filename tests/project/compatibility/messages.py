@@ -22,10 +22,15 @@ from tests.support.simulator.fuzzer import MessageFuzzer
 
 
 @cache
+def _is_current(kind: type) -> bool:
+    """Return false for the frozen types of earlier formats, which share names with today's."""
+    return not kind.__module__.startswith("microos._kernel.formats.")
+
+
 def message_types() -> dict[str, Any]:
     """Return the structs and enumerations in the package's messages, by name."""
     roots = [kind for _, kind in decoders()]  # This also imports every module.
-    for state_machine in _subclasses(TypedStateMachine):
+    for state_machine in filter(_is_current, _subclasses(TypedStateMachine)):
         roots += [
             state_machine._decode_command._type,
             state_machine._decode_result._type,
@@ -34,7 +39,7 @@ def message_types() -> dict[str, Any]:
     # Other decoders are created at runtime. Apart from these types, their messages are arrays.
     roots += [Channel, Finding, GroupInfo, _StoredEvent]
     arrays = [each for each in _subclasses(msgspec.Struct) if each.__struct_config__.array_like]
-    messages = set(filter(_is_encodable, arrays))
+    messages = set(filter(_is_encodable, filter(_is_current, arrays)))
     roots += [struct for struct in messages if messages.isdisjoint(_subclasses(struct))]
 
     found: dict[str, Any] = {}
