@@ -42,7 +42,6 @@ def open_once(directory, **changes):
         node.wait_ready(60)
 
 
-
 @pytest.mark.parametrize("format", range(1, FORMAT))
 @pytest.mark.parametrize("lost", [(), ("identity",), ("wal-",)], ids=str)
 def test_what_only_a_secret_could_have_stored_shows_that_there_was_one(format, lost):
