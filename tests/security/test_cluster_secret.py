@@ -115,6 +115,7 @@ def test_a_removed_secret_authenticates_nothing() -> None:
         assert await is_valid(node, token)
 
         await cluster.stop(0)
+        cluster.machines[0].memory_disk.add("unsecured", b"")
         cluster.start(0, secret=None)
         await cluster.ready()
         assert not await is_valid(cluster[0], token)

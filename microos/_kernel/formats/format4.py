@@ -75,7 +75,7 @@ class Conversion(Step):
         is_applied = self._admit(command) and command.body != b""
         number, body = command.state_machine, command.body
         if number == _REGISTRY and is_applied:
-            return self._convert_registration(command, stamp)
+            return self._convert_admission(command, stamp)
         if number in (_REGISTRY, _ROSTER):
             body = b""
         elif number == _CONFIG:
@@ -121,7 +121,7 @@ class Conversion(Step):
             case ExpireSessions():
                 self._sessions.end(body.sessions)
 
-    def _convert_registration(self, command: LogCommand, stamp: CommandStamp) -> LogCommand:
+    def _convert_admission(self, command: LogCommand, stamp: CommandStamp) -> LogCommand:
         if not self._registry.apply(command.body, stamp.time):
             return replace(command, body=b"")
         self._note_dropped()

@@ -148,9 +148,9 @@ class GroupOwners:
     def follow(self, registry: Registry) -> None:
         """Forget the holders that are no longer admitted."""
         for group in self._groups.values():
-            gone = {id for id in group.holders if id and not registry.is_admitted(id)}
+            gone = [id for id in sorted(group.holders) if id and not registry.is_admitted(id)]
             if gone:
-                group.holders -= gone
+                group.holders = group.holders.difference(gone)
                 group.is_orphan = not group.holders and any(map(registry.is_revoked, gone))
 
     def _join(self, join: _Join, session: int, index: int) -> bool:
