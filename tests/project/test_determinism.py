@@ -19,7 +19,6 @@ EXEMPT = {
         "the real clock; everything else takes a Clock",
     ),
     "_kernel/net/reading.py": ("_unused_buffers", "scratch space for reading real sockets"),
-    "_base/security/actors.py": ("_closing", "keyed by frame, so no node sees another's entries"),
     "_kernel/net/system.py": ("*", "real sockets"),
     "_kernel/net/shared_loopback.py": ("*", "real sockets"),
     "_kernel/net/local.py": ("*", "real sockets of the command line"),

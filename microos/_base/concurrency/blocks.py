@@ -8,15 +8,7 @@ Threads: any.
 """
 
 from contextvars import ContextVar, Token
-from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR, CO_ITERABLE_COROUTINE
-from opcode import opmap
-from types import FrameType
 from typing import Any, Protocol
-
-_ENTERING = ("__enter__", "__aenter__", "enter_context", "enter_async_context")
-"""The functions that enter a block for their caller, or advance a generator that does."""
-
-_KINDS = CO_GENERATOR | CO_ASYNC_GENERATOR | CO_ITERABLE_COROUTINE
 
 
 class ContextBlock(Protocol):
@@ -49,52 +41,3 @@ def restore(
     except ValueError:  # After a `break`, asyncio closes the generator in a copy of the context.
         return False
     return True
-
-
-def holding_generators(frame: FrameType | None) -> list[FrameType]:
-    """Return the generator that holds a block which `frame` is entering, and those that drive it.
-
-    The result is empty unless a `yield` could expose the block to code that didn't ask for it. A
-    `contextmanager` or a fixture exists to hand its block over, so it doesn't count.
-    """
-    while frame is not None:
-        if frame.f_code.co_name in _ENTERING:
-            frame = frame.f_back
-            continue
-        if not _is_generator(frame):
-            break
-
-        driver = frame.f_back
-        while driver is not None and _is_in_yield_from(driver):
-            driver = driver.f_back
-        if driver is not None and driver.f_code.co_name in _ENTERING:
-            frame = driver
-            continue
-        package = "" if driver is None else driver.f_globals.get("__name__", "").partition(".")[0]
-        if package.startswith(("_pytest", "pytest_")) or package == "anyio":  # It has a plugin too.
-            break
-
-        generators = []
-        while frame is not None and _is_generator(frame):
-            generators.append(frame)
-            frame = frame.f_back
-        return generators
-    return []
-
-
-def is_suspended(frame: FrameType) -> bool:
-    """Return whether a generator is at a `yield`, rather than running or awaiting something."""
-    generator: Any = frame.f_generator
-    if generator is None:
-        return False
-    is_async = frame.f_code.co_flags & CO_ASYNC_GENERATOR
-    return not (generator.ag_running if is_async else generator.gi_running)
-
-
-def _is_generator(frame: FrameType) -> bool:
-    return frame.f_code.co_flags & _KINDS in (CO_GENERATOR, CO_ASYNC_GENERATOR)
-
-
-def _is_in_yield_from(frame: FrameType) -> bool:
-    code = frame.f_code
-    return code.co_flags & _KINDS == CO_GENERATOR and code.co_code[frame.f_lasti] == opmap["SEND"]

@@ -7,17 +7,15 @@ Threads: any. Both are context variables.
 """
 
 import sys
-import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
-from inspect import CO_ASYNC_GENERATOR
-from types import FrameType
 from typing import Literal
 
 import msgspec
 
-from microos._base.concurrency.blocks import holding_generators, is_suspended, restore
+from microos._base.concurrency.blocks import restore
+from microos._base.concurrency.generators import yielding_generator
 from microos._base.security.authentication import Identity
 
 ActorKind = Literal["command", "http", "console", "owner", "application", "exempt"]
@@ -67,16 +65,16 @@ class acting_as:
     token, so that work triggered by a user never gains this service's privileges. To keep using the
     identity, such a task can enter its own `acting_as` block.
 
-    If a generator yields inside the block, its caller must not get the identity. Whatever would use
-    it raises `RuntimeError` until the generator resumes, or is closed or dropped. A
-    `contextmanager`, a FastAPI dependency and a pytest fixture do pass the identity on.
+    A generator must not `yield` inside the block, because it would swap identities with its caller.
+    A `contextmanager`, a FastAPI dependency and a pytest fixture may, to pass the identity on.
 
     Args:
         identity: An identity from `node.auth.verify`. If None, calls carry this service's own
             token.
 
     Raises:
-        RuntimeError: If the same object is entered a second time.
+        RuntimeError: If the same object is entered a second time, or if a generator could yield
+            inside the block.
 
     Example:
         >>> ann = microos.auth.Identity("ann", frozenset({"orders:read"}))
@@ -87,15 +85,7 @@ class acting_as:
         None
     """
 
-    __slots__ = (
-        "_generator",
-        "_identity",
-        "_is_entered",
-        "_is_own",
-        "_outer",
-        "_token",
-        "_watches",
-    )
+    __slots__ = ("_identity", "_is_entered", "_is_own", "_outer", "_token")
 
     def __init__(self, identity: Identity | None) -> None:
         self._identity = identity
@@ -103,9 +93,6 @@ class acting_as:
         self._is_entered = False
         self._outer: acting_as | None = None
         self._token: Token[acting_as | None] | None = None
-        self._generator: FrameType | None = None
-        """The generator that is in this block. Its frame doesn't keep it alive."""
-        self._watches: Sequence[object] = ()
 
     def __enter__(self) -> None:
         if self._is_entered:
@@ -113,35 +100,20 @@ class acting_as:
                 "an acting_as() context manager cannot be reused; call acting_as(identity) again "
                 "for each `with` block"
             )
+        if generator := yielding_generator(sys._getframe(1)):
+            raise RuntimeError(
+                f"the generator {generator}() could yield inside acting_as(), and would then swap "
+                "identities with its caller; use a `with` block that ends before the `yield`, or "
+                "make it a `contextmanager` to pass the identity on"
+            )
         # Store this object in the context variable rather than the identity itself, so that
         # `end_acting` also takes effect in copied contexts.
         self._is_entered = True
         self._outer = _acting.get()
         self._token = _acting.set(self)
-        if generators := holding_generators(sys._getframe(1)):
-            self._generator = generators[0]
-            self._watches = [
-                weakref.ref(each.f_generator, self._abandon)
-                for each in generators
-                if each.f_code.co_flags & CO_ASYNC_GENERATOR
-            ]
-
-    def _abandon(self, _: object) -> None:
-        # A `break` closes a plain generator on the spot. An async one is closed later, by another
-        # task, which can't restore the caller's identity. But this callback runs in the caller.
-        frame, token = self._generator, self._token
-        if frame is not None and token is not None and restore(_acting, token, self, GeneratorExit):
-            self._token = None
-            _closing.setdefault(frame, []).append(self)
 
     def __exit__(self, kind: object, *_: object) -> None:
         end_acting(self)
-        if self._generator is not None:
-            if self in (blocks := _closing.get(self._generator, [])):
-                blocks.remove(self)
-                if not blocks:
-                    del _closing[self._generator]
-            self._generator, self._watches = None, ()
         token, self._token = self._token, None
         if token is not None and restore(_acting, token, self, kind):
             self._outer = None
@@ -156,39 +128,10 @@ def end_acting(block: acting_as) -> None:
 
 _acting: ContextVar[acting_as | None] = ContextVar("microos_user", default=None)
 
-_closing: dict[FrameType, list[acting_as]] = {}
-"""The blocks of each async generator that was dropped and has yet to clean up, innermost first."""
-
-
-def _current_block() -> acting_as | None:
-    block = _acting.get()
-    if _closing:
-        # The cleanup runs in a copy of the caller's context, but must not gain its privileges.
-        frame: FrameType | None = sys._getframe()
-        while frame is not None:
-            if (closing := _closing.get(frame)) and block in (None, closing[-1]._outer):
-                return closing[0]
-            frame = frame.f_back
-
-    # Python has no context for a generator, so its block stays current in its caller. We can't tell
-    # that caller from a task that the block has started, and either guess would give one of them
-    # the other's privileges.
-    if block is not None and (frame := block._generator) is not None and is_suspended(frame):
-        raise RuntimeError(
-            f"the generator {frame.f_code.co_qualname}() has yielded inside an acting_as() block, "
-            "so it is unclear for whom this code acts; move the `yield` out of the block, close "
-            "the generator first, or make it a `contextmanager` to pass the identity on"
-        )
-    return block
-
 
 def current_identity() -> Identity | None:
-    """Return the identity of the current request or handler, or None if it has no valid token.
-
-    Raises:
-        RuntimeError: If a generator is suspended inside the current `acting_as` block.
-    """
-    acting = _current_block()
+    """Return the identity of the current request or handler, or None if it has no valid token."""
+    acting = _acting.get()
     return None if acting is None else acting._identity
 
 
@@ -200,7 +143,7 @@ def acts_for_itself() -> bool:
     """
     if actor.get() is not None:
         return False
-    acting = _current_block()
+    acting = _acting.get()
     if acting is None or acting._is_own:
         return True
     caller = acting._identity

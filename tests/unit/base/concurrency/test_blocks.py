@@ -2,10 +2,17 @@
 
 import asyncio
 import logging
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from contextvars import Context
 
 import pytest
+import trio
 
 import microos
 from microos._base.security.actors import acts_for_itself
@@ -42,8 +49,14 @@ BLOCKS = {
 }
 
 
+def enter(stack, block):
+    """Enter a block in a function, where `acting_as` can't see that a generator holds it."""
+    stack.enter_context(block("ann"))
+
+
 def rows(block):
-    with block("ann"):
+    with ExitStack() as stack:
+        enter(stack, block)
         yield
 
 
@@ -117,7 +130,8 @@ async def break_out(block):
 
     async def stream():
         try:
-            with block("ann"):
+            with ExitStack() as stack:
+                enter(stack, block)
                 yield
         finally:
             closed.set()
@@ -161,29 +175,95 @@ def wrapped(name):
         yield
 
 
+def holding(name):
+    with as_user(name):
+        yield
+
+
 @contextmanager
 def delegating(name):
-    yield from rows(as_user)
+    yield from holding(name)
+
+
+@asynccontextmanager
+async def wrapped_async(name):
+    with as_user(name):
+        yield
+
+
+def in_the_body(block):
+    with block("ann"):
+        yield
+
+
+def in_a_handler(block):
+    with nullcontext(), block("ann"), nullcontext():
+        try:
+            raise KeyError
+        except KeyError:
+            yield from [1]
+
+
+def on_a_stack(block):
+    with ExitStack() as stack:
+        stack.enter_context(block("ann"))
+        yield
 
 
 @pytest.mark.parametrize("block", [as_user, wrapped, delegating])
-def test_a_suspended_generator_does_not_lend_its_identity(block):
+@pytest.mark.parametrize("generator", [in_the_body, in_a_handler, on_a_stack])
+def test_a_generator_may_not_yield_as_a_user(generator, block):
+    with as_user("bob"):
+        with pytest.raises(RuntimeError, match=rf"{generator.__name__}\(\) could yield"):
+            next(generator(block))
+        assert user() == "bob"
+
+
+async def test_an_async_generator_may_not_yield_as_a_user():
+    async def direct():
+        with as_user("ann"):
+            yield
+
+    async def indirect():
+        async with wrapped_async("ann"):
+            yield
+
+    for generator in (direct, indirect):
+        with pytest.raises(RuntimeError, match="could yield"):
+            await anext(generator())
+        assert acts_for_itself()
+
+
+@pytest.mark.parametrize("block", [as_user, wrapped, delegating])
+def test_a_generator_may_act_as_a_user_between_its_yields(block):
     def users():
-        with block("ann"):
-            yield user()
-            yield user()
+        with nullcontext():
+            for name in ("ann", "bob"):
+                with block(name):
+                    seen = [*(user() for _ in range(1))]
+                yield seen
 
-    def request():
-        with as_user("bob"):
-            assert list(users()) == ["ann", "ann"]
-            for _ in users():
-                for read in (user, acts_for_itself):
-                    with pytest.raises(RuntimeError, match=r"users\(\) has yielded"):
-                        read()
-                break
-            assert user() == "bob"
+    assert [(seen, user()) for seen in users()] == [(["ann"], None), (["bob"], None)]
 
-    Context().run(request)
+
+async def test_an_async_generator_may_await_as_a_user():
+    class Session(AbstractAsyncContextManager):
+        async def __aenter__(self):
+            with as_user("eve"):
+                return user()
+
+        async def __aexit__(self, *_):
+            pass
+
+    async def users():
+        async with Session() as first:
+            yield first
+            async with wrapped_async("ann"):
+                await trio.lowlevel.checkpoint()
+                second = user()
+            yield second
+
+    assert [name async for name in users()] == ["eve", "ann"]
 
 
 @pytest.fixture
@@ -203,50 +283,3 @@ async def test_a_fixture_and_a_context_manager_pass_their_identity_on(logged_in)
         assert user() == "bob"
     with wrapped("eve"):
         assert user() == "eve"
-
-
-@pytest.mark.parametrize("depth", [1, 2])
-@pytest.mark.parametrize("is_relayed", [False, True])
-def test_a_break_from_an_async_generator_gives_each_side_its_own_identity(depth, is_relayed):
-    seen = []
-
-    async def look(after):
-        await after.wait()
-        seen.append((user(), acts_for_itself()))
-
-    async def request():
-        cleaning, closed = asyncio.Event(), asyncio.Event()
-
-        async def stream():
-            try:
-                with ExitStack() as blocks:
-                    for name in ["eve", "ann"][-depth:]:
-                        blocks.enter_context(as_user(name))
-                    try:
-                        yield asyncio.create_task(look(closed))
-                    finally:
-                        cleaning.set()
-                        await asyncio.sleep(0)
-                        seen.append(user())
-            finally:
-                closed.set()
-
-        async def relay():
-            async for item in stream():
-                yield item
-
-        with as_user("bob"):
-            async for task in relay() if is_relayed else stream():  # noqa: B007
-                with pytest.raises(RuntimeError, match="has yielded"):
-                    user()
-                break
-            assert user() == "bob"
-            await cleaning.wait()
-            assert user() == "bob"
-            await task
-            assert user() == "bob"
-        assert acts_for_itself()
-
-    Context().run(asyncio.run, request())
-
-    assert seen == ["ann", (None, False)]
