@@ -23,19 +23,21 @@ import trio
 
 from microos._base.encoding.codec import encode
 from microos._base.python.new_types import DICTS
+from microos._base.types import SessionId
 from microos._base.values import Codec, codec_of
 from microos._base.values.secrets import MASK
 from microos._base.values.shapes import Shape, is_secret_type
 from microos._kernel.kernel import Kernel
 from microos._kernel.shutdown.handover import HandoverBacklog
 from microos.config._documents import TIMEOUT, ClusterDocuments
-from microos.config._paths import BUILT_IN
+from microos.config._messages import PutDocument, StoredDocument
+from microos.config._paths import BUILT_IN, SECRET_FIELDS
 from microos.config._secrets import MASK as CONFIG_MASK
-from microos.errors import ConflictError, MicroosError, RejectedError
+from microos.config._state_machine import ConfigStateMachine
+from microos.errors import ConflictError, LimitError, MicroosError, RejectedError
 from microos.event._topic import DEAD_LETTER_SUFFIX, topic_matches
+from microos.raft.entry import CommandStamp
 from microos.service._host import ServiceHost
-
-DOCUMENT = "secret-fields"
 
 EVERYTHING = "**"
 """The subject that stands for all of its kind."""
@@ -47,7 +49,7 @@ FIELDS_MAX = 64
 """The number of secret fields beyond which the whole value counts as secret."""
 
 CHECK_INTERVAL = 5.0
-"""Seconds between a process's checks that the document has its part, which a restore may undo."""
+"""Seconds between a process's checks that the document has its part, which may be deleted."""
 
 
 class Declaration(msgspec.Struct, frozen=True):
@@ -170,7 +172,7 @@ class DeclaredSecrets:
         return self._compare()[0]
 
     def _compare(self) -> tuple[SecretMasks, bool]:
-        stored = self._documents.state_machine.get(BUILT_IN, DOCUMENT)
+        stored = self._documents.state_machine.get(BUILT_IN, SECRET_FIELDS)
         return self._merge_once(b"" if stored is None else stored.document, self._own)
 
     async def _keep_recorded(self) -> None:
@@ -188,12 +190,12 @@ class DeclaredSecrets:
     async def _record(self) -> None:
         documents = self._documents
         while True:
-            version = documents.state_machine.version_of(BUILT_IN, DOCUMENT)
+            version = documents.state_machine.version_of(BUILT_IN, SECRET_FIELDS)
             masks, is_recorded = self._compare()
             if is_recorded:
                 return
             with suppress(ConflictError):  # Processes that start together declare the same.
-                await documents.commit(DOCUMENT, encode(masks), BUILT_IN, TIMEOUT, version)
+                await documents.commit(SECRET_FIELDS, encode(masks), BUILT_IN, TIMEOUT, version)
             await documents.catch_up(TIMEOUT)
 
     def _unrecorded(self) -> HandoverBacklog | None:
@@ -201,9 +203,29 @@ class DeclaredSecrets:
         with suppress(RejectedError):
             if self._own.declarations and self._kernel.log.has_leader and not self._compare()[1]:
                 return HandoverBacklog(
-                    remaining=1, description=DOCUMENT, has_recipient=True, is_at_risk=False
+                    remaining=1, description=SECRET_FIELDS, has_recipient=True, is_at_risk=False
                 )
         return None
+
+
+def keep_declarations(
+    backup: ConfigStateMachine, current: StoredDocument | None, stamp: CommandStamp
+) -> None:
+    """Add the cluster's declarations to those of a backup that is about to be restored.
+
+    Values outlive a restore, in memory, in engines and in the event log, so their masks must too.
+    """
+    if current is None:
+        return
+    stored = backup.get(BUILT_IN, SECRET_FIELDS)
+    with suppress(RejectedError, LimitError):  # A restore may be the cure for an invalid document.
+        ours, _ = _merge(current.document, SecretMasks())
+        masks, has_all = _merge(b"" if stored is None else stored.document, ours)
+        if not has_all:
+            command = PutDocument(
+                BUILT_IN, SECRET_FIELDS, encode(masks), author=current.author, hlc=current.hlc
+            )
+            backup.execute(command, SessionId(0), stamp, [])
 
 
 def _merge(document: bytes, own: SecretMasks) -> tuple[SecretMasks, bool]:
@@ -213,7 +235,7 @@ def _merge(document: bytes, own: SecretMasks) -> tuple[SecretMasks, bool]:
     except msgspec.DecodeError as error:
         raise RejectedError(
             f"no values are shown, because the list of secret fields is invalid: {error}; restore "
-            f"it with `microos config rollback {DOCUMENT} VERSION --namespace {BUILT_IN}`"
+            f"it with `microos config rollback {SECRET_FIELDS} VERSION --namespace {BUILT_IN}`"
         ) from None
     merged = stored.adding(own.declarations)
     return merged, merged == stored

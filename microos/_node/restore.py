@@ -26,8 +26,12 @@ from microos._kernel.consensus.feed.protocol import FREE_SPACE
 from microos._kernel.kernel import Kernel
 from microos._kernel.storage.files import without_advice
 from microos._node.backup_file import BackupFile, decode_backup, describe_missing, empty_state
+from microos._node.declared_secrets import keep_declarations
 from microos._peering.state_machine import Peering, PeeringStateMachine
 from microos.auth._state_machine import AuthStateMachine
+from microos.config._messages import StoredDocument
+from microos.config._paths import BUILT_IN, SECRET_FIELDS
+from microos.config._state_machine import ConfigStateMachine
 from microos.errors import (
     LimitError,
     MicroosError,
@@ -183,6 +187,9 @@ async def _plan(
             running=dict(features.peering.state_machine.peerings),
             subscriptions=_subscriptions(features),
             timelines=features.primaries.state_machine.highest,
+            secret_fields=features.config_resolver.cluster.state_machine.get(
+                BUILT_IN, SECRET_FIELDS
+            ),
             choice=choice,
             by=EventOperator(clock.wall(), kernel.access.actor(), kernel.name),
         )
@@ -263,6 +270,7 @@ def _adapt(
     running: dict[str, Peering],
     subscriptions: dict[str, Subscription],
     timelines: dict[tuple[str, str], int],
+    secret_fields: StoredDocument | None,
     choice: LogChoice,
     by: EventOperator,
 ) -> _Plan:
@@ -274,6 +282,7 @@ def _adapt(
         is_own: Whether that is this cluster.
         running, subscriptions: The peerings and the groups that this cluster has now.
         timelines: The PostgreSQL timelines that it knows of. A restore undoes no failover.
+        secret_fields: The fields that it masks.
         choice: Which event log the cluster is to have.
         by: Who restores the backup, and when.
 
@@ -310,6 +319,9 @@ def _adapt(
             expect_missing_letters(copy, events, file.header.complete_until, choice.lost)
         elif isinstance(copy, TimelineStateMachine):
             copy.merge(timelines)
+        elif isinstance(copy, ConfigStateMachine):
+            stamp = CommandStamp(epoch, Index(0), mark.term, mark.time)
+            keep_declarations(copy, secret_fields, stamp)
         elif isinstance(copy, AuthStateMachine):
             # As part of the restored state, the record exists exactly if the restore has happened.
             details = f"from entry {mark.index} of epoch {file.header.epoch}"

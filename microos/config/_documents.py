@@ -42,6 +42,7 @@ from microos.config._messages import (
 from microos.config._paths import (
     BUILT_IN,
     DEFAULT,
+    SECRET_FIELDS,
     Namespaces,
     document_name,
     over_default,
@@ -495,6 +496,8 @@ class ClusterDocuments:
         """Return a handover backlog if the documents would be lost when the last nodes stop."""
         log = self._kernel.log
         count = self.state_machine.count
+        if self.state_machine.get(BUILT_IN, SECRET_FIELDS) is not None:
+            count -= 1  # Nobody has stored it, and the application writes it again.
         if not count or not log.is_local:
             return None
         if log.is_durable() or self._kernel.members.staying():

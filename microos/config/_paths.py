@@ -14,6 +14,9 @@ DEFAULT = "default"
 BUILT_IN = "microos"
 """The namespace of microos's own documents."""
 
+SECRET_FIELDS = "secret-fields"
+"""The built-in document that lists the secret fields of the application's types."""
+
 Namespaces = tuple[str, ...]
 """The namespaces that a read merges, lowest first. Writes and versions belong to the last one."""
 

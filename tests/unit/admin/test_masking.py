@@ -260,6 +260,34 @@ def test_declared_secrets_stay_masked_when_their_process_is_gone(seed: int) -> N
     run_cluster(scenario, 4, seed=seed)
 
 
+@pytest.mark.sim
+def test_a_restore_keeps_what_was_declared_after_the_backup(seed: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        node = cluster[0]
+        await node.config.set("login", REAL)
+        backup = await node.backup()
+        cluster[2].config.value("login", Login)
+        await cluster.stop(2)
+
+        await node.restore(backup)
+
+        shown = str(await cluster.ask(0, "config.get", path="login"))
+        assert "ann" in shown
+        assert TEXT not in shown
+
+    run_cluster(scenario, 3, seed=seed)
+
+
+def test_declared_secrets_are_not_data_that_a_last_node_loses(caplog) -> None:
+    with blocking.open(settings=microos.Settings.local()) as node:
+        node.kv.bucket("logins", Login)
+        with node.config.watch("secret-fields", namespace="microos") as versions:
+            next(each for each in versions if each.value)
+
+    assert not [message for message in caplog.messages if "documents" in message]
+
+
 def test_the_secrets_of_any_number_of_buckets_are_masked() -> None:
     async def scenario(cluster: Cluster) -> None:
         await cluster.ready()
@@ -281,7 +309,11 @@ def test_a_running_tail_masks_what_is_declared_later() -> None:
         await cluster.ready()
         node = cluster[0]
         caller = SimpleNamespace(
-            node=node, is_application=False, sends_json=True, confirm_start=trio.lowlevel.checkpoint
+            node=node,
+            is_application=False,
+            sends_json=True,
+            confirm_start=trio.lowlevel.checkpoint,
+            wait_for_share=None,
         )
         await node.events.topic("login").publish({})
 
