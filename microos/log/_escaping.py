@@ -1,14 +1,16 @@
 """Escapes what microos itself logs, for handlers that print text as it is, such as Python's own.
 
 Our messages and tracebacks quote keys, task IDs and the errors of other nodes. A record without
-special characters stays as it is, so that error trackers still get its template.
+special characters or URLs stays as it is, so that error trackers still get its template.
 """
 
 import logging
 
+from microos._base.addresses.urls import redact_strictly
 from microos._base.telemetry.log_record import escape_for_terminal
 from microos._base.telemetry.tracebacks import is_plain_text
 from microos.log._formats import NODE_LOGGER, TRACEBACK, message_of
+from microos.log._logger import StructuredMessage
 
 LOGGERS = [
     NODE_LOGGER,
@@ -24,8 +26,10 @@ def escape_own_logs() -> None:
 
 def _escape(record: logging.LogRecord) -> bool:
     message = message_of(record)
-    if not message.text.isprintable():
-        record.msg, record.args = message, ()  # It is escaped when it is converted to a string.
+    text = redact_strictly(message.text)
+    if text != message.text or not text.isprintable():
+        # It is escaped when it is converted to a string.
+        record.msg, record.args = StructuredMessage(text, message.fields), ()
     error = record.exc_info[1] if record.exc_info else None
     if record.exc_info and error is not None and not record.exc_text and not is_plain_text(error):
         formatter = _exception_formatter(logging.getLogger(record.name))

@@ -573,8 +573,10 @@ def _validate_node(settings: Settings) -> Iterator[str]:
     yield from _validate_name("cluster", settings.cluster, limits.LABEL_LENGTH, size_min=1)
     yield from _validate_name("ring.zone", settings.ring.zone, limits.NAME_LENGTH)
     yield from _validate_bind(settings)
-    for seed in settings.seeds:
-        yield from _validate_seed(seed)
+    for position, seed in enumerate(settings.seeds, 1):
+        # The error doesn't show the address, so it has to say which one is meant.
+        name = f"seeds (address {position})" if len(settings.seeds) > 1 else "seeds"
+        yield from _validate_seed(name, seed)
     if settings.secret is not None:
         yield from _validate_secret(settings.secret)
     yield from _validate_seed_list(settings.seeds)
@@ -592,12 +594,12 @@ def _validate_name(field: str, text: str, size_max: int, *, size_min: int = 0) -
         )
 
 
-def _validate_seed(seed: str) -> Iterator[str]:
+def _validate_seed(name: str, seed: str) -> Iterator[str]:
     try:
         if parse_address(seed).port == 0:
-            yield f"seeds: expected an address with a nonzero port, got {quoted(seed)}"
+            yield f"{name}: expected an address with a nonzero port, got {quoted(seed)}"
     except ValueError as error:
-        yield f"seeds: {error}"
+        yield f"{name}: {error}"
 
 
 def _validate_seed_list(seeds: tuple[str, ...]) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """No error quotes a secret that was given in the wrong place or in the wrong form."""
 
 import io
+import logging
 import traceback
 from collections.abc import Callable
 
@@ -13,6 +14,7 @@ from microos._cli.commands import run as run_command
 from microos._kernel.net.http_client import parse_url
 from microos.db._backends.address import parse_address
 from microos.integrations._frameworks import public_response
+from microos.log._escaping import escape_own_logs
 
 SECRET = "tulip-7"
 
@@ -103,6 +105,37 @@ def test_a_short_or_numeric_password_is_not_quoted(
     assert run_command(["event", "search", "--limit", password]) == 2
 
     assert password not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    ("value", "cause"),
+    [
+        ('"913"', "remove the quotes"),
+        ("913\N{ZERO WIDTH SPACE}", "control character"),
+        ("913x\r", "line endings of Windows"),
+        ("913 sec", "a unit"),
+        ("9,13", "a comma"),
+    ],
+)
+def test_a_hidden_value_has_its_mistake_named(
+    value: str, cause: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(microos.SettingsError) as caught:
+        microos.Settings.load(environment={"MICROOS_RPC__TIMEOUT": value})
+    assert run_command(["event", "search", "--limit", value]) == 2
+
+    for message in (str(caught.value), capsys.readouterr().err):
+        assert cause in message
+        assert "13" not in message
+
+
+@pytest.mark.parametrize("text", ["GET /reset/qx7 failed", "no answer from http://a/reset/qx7"])
+def test_our_loggers_keep_no_short_token(text: str, caplog: pytest.LogCaptureFixture) -> None:
+    escape_own_logs()
+
+    logging.getLogger("microos.kv").warning("failed: %s", OSError(text))
+
+    assert caplog.messages == ["failed: " + text.replace("reset/qx7", "*/*")]
 
 
 def test_a_failed_request_is_logged_without_its_token(caplog: pytest.LogCaptureFixture) -> None:

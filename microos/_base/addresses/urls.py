@@ -60,7 +60,7 @@ def _without_tokens(text: str) -> str:
 
 
 def redact_strictly(text: str) -> str:
-    """Like `redact_urls`, but keep no part of a URL's path that could be a token, however short.
+    """Like `redact_urls`, but keep no part of a path that could be a token, however short.
 
     This is for our own messages, and for the errors that we record. What an application logs is its
     own text, which `redact_urls` changes as little as it can.
@@ -71,7 +71,7 @@ def redact_strictly(text: str) -> str:
         return match[1] + redact_path(path) + match[2][len(path) :]
 
     text = redact_urls(text)
-    return re.sub(f"({_BEFORE_URL_PATH}){_PATH}", redact, text) if "/" in text else text
+    return re.sub(_URL_OR_REQUEST, redact, text) if "/" in text else text
 
 
 def redact_path(path: str, route: str | None = None) -> str:

@@ -46,4 +46,4 @@ def test_requests_to_a_registered_instance_are_shown_as_calls(tmp_path: Path) ->
             expect(row).to_contain_text("ms")
             row.get_by_role("link").click()
             page.get_by_role("link", name="shop checkout", exact=True).click()
-            expect(page.get_by_role("button", name="rates GET /euro call")).to_be_visible()
+            expect(page.get_by_role("button", name="rates GET /* call")).to_be_visible()

@@ -226,4 +226,4 @@ def check_the_console(shop: Deployment) -> None:
 
         page.evaluate("id => { location.hash = '#/traces/' + id }", trace_id)
         expect(page.locator(".waterfall")).to_contain_text("rewards tier handler")
-        expect(page.locator(".waterfall")).to_contain_text("points GET /customers/ann call")
+        expect(page.locator(".waterfall")).to_contain_text("points GET /*/* call")

@@ -231,6 +231,7 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         ({"name": "é" * 65}, "name: expected 0..128 bytes"),
         ({"cluster": ""}, "cluster: expected 1..255 bytes"),
         ({"seeds": ["127.0.0.1"]}, "seeds: expected HOST:PORT, got (not shown)"),
+        ({"seeds": ["a:1", "b:99999"]}, "seeds (address 2): expected HOST:PORT"),
         ({"seeds": ["127.0.0.1:0"]}, "seeds: expected an address with a nonzero port"),
         ({"seeds": ["a:1", "a:1"]}, "seeds: duplicate address 'a:1' (listed 2 times)"),
         (

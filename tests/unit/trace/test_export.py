@@ -312,8 +312,8 @@ def test_opentelemetry_spans_join_the_trace(monkeypatch: pytest.MonkeyPatch) -> 
 
     names = {span.id: span.name for span in trace.spans}
     assert [(span.kind, span.name, names.get(span.parent)) for span in trace.spans] == [
-        ("internal", "GET /order", None),
-        ("span", "checkout", "GET /order"),
+        ("internal", "GET /*", None),
+        ("span", "checkout", "GET /*"),
         ("internal", "SELECT", "checkout"),
         ("call", "shop.order", "SELECT"),
         ("attempt", "shop.order", "shop.order"),
