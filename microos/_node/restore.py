@@ -134,6 +134,8 @@ async def restore(
             break
         except _SubscriptionsGrewError:
             deadline = restorer.deadline
+    for each in plan.dropped:
+        log_event(kernel.telemetry.emit, "warning", "node.not_converted", what=each)
     lacks = (*plan.lacks, *plan.losses)
     if lacks:
         log_event(kernel.telemetry.emit, "warning", "node.restore_incomplete", lacks=lacks)
@@ -161,6 +163,8 @@ class _Plan(NamedTuple):
     taken_at: float
     reading_time: float = 0.0
     """The seconds that it took to compare the event logs."""
+    dropped: tuple[str, ...] = ()
+    """See `BackupFile`."""
 
 
 async def _plan(
@@ -194,7 +198,7 @@ async def _plan(
             by=EventOperator(clock.wall(), kernel.access.actor(), kernel.name),
         )
         plan: _Plan = await kernel.runtime.work(adapt)
-        plan = plan._replace(reading_time=reading_time)
+        plan = plan._replace(reading_time=reading_time, dropped=file.dropped)
     except (StorageError, RemoteProtocolError) as error:
         # The snapshot decoder's own advice is meant for a member's snapshots.
         is_corrupt = error.reason == "damaged"
