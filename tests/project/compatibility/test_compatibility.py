@@ -186,15 +186,16 @@ def test_saved_messages_keep_their_meaning_and_their_encoding(release: Path) -> 
     text = file.read_text(encoding="utf-8") if file.exists() else ""
     changes = msgspec.toml.decode(text, type=MessageChanges)
 
+    types = message_types()
     problems = [
         f"{name} {problem}"
         for name, saved in load(release / "messages.json").items()
         if name not in changes.removed | changes.wire_only
-        and (problem := incompatibility(message_types().get(name), saved, changes))
+        and (problem := incompatibility(types.get(name), saved, changes))
     ]
 
     assert problems == []
-    assert changes.removed.isdisjoint(message_types())
+    assert changes.removed.isdisjoint(types)
 
 
 @with_messages
