@@ -145,19 +145,22 @@ class Conversion(Step):
             )
         )
 
-    def _account(self, account: _Account) -> _Account:
+    def _account(self, account: _Account) -> tuple[object, ...]:
         """Return an account that may perform the same admin operations as before."""
         wanted = _scopes(account.scopes)
-        scopes = wanted[:_SCOPES_MAX]
+        scopes = tuple(sorted(wanted[:_SCOPES_MAX]))
         if lost := sorted({*account.scopes, *wanted} - {*scopes}):
             self.dropped.add(f"the scopes {' '.join(lost)} of the account {account.name!r}")
 
+        # The login page let a client request the scopes that it held itself. Only an application
+        # that called `authorize` directly could go beyond those.
+        login_scopes = scopes if account.redirects else ()
         if account.redirects:
             self.dropped.add(
-                f"the right of the client {account.name!r} to request any scope for its users "
-                "(list those that it needs in its `login_scopes`)"
+                f"the option to authorize the client {account.name!r} for scopes that it doesn't "
+                "hold (if your code does so, add them to its `login_scopes`)"
             )
-        return replace(account, scopes=tuple(sorted(scopes)))
+        return *msgspec.structs.astuple(replace(account, scopes=scopes)), login_scopes
 
     def _note_signing_keys(self) -> None:
         # They are Ed25519 keys, whereas later formats sign with P-256.

@@ -98,8 +98,6 @@ async def assert_work_continues(cluster, shop, fixture):
 
     assert (await node.auth.accounts.authenticate("snapshot", workload.PASSWORD)).is_user
     for stage, login in fixture.logins.items():
-        if fixture.format == 1:  # Its clients had no `login_scopes`, which the operator must set.
-            await node.auth.accounts.update(f"{stage}-app", login_scopes=["orders:read"])
         token = await node.auth.logins.refresh(
             f"{stage}-app", login["refresh"], secret=login["secret"]
         )
