@@ -2,7 +2,8 @@
 
 Those formats don't record it, so we look for what only a node with a secret could have stored: an
 encrypted config value, a key that signs tokens, a machine that a join token has admitted, or peers
-on the network. All of those formats store them alike.
+on the network. All of those formats store them alike. From format 3 on, a node without a secret
+also left the file `credential`, so a directory that lacks it has always had a secret.
 """
 
 from collections.abc import Iterable
@@ -10,15 +11,23 @@ from contextlib import suppress
 from typing import Any
 
 from microos._base.encoding.codec import Decoder
+from microos._base.security.user_credential import CREDENTIAL_FILE
 from microos._base.types import is_remote_ip
 from microos._kernel.storage.disk import Disk
-from microos._kernel.storage.files import CorruptionError, DirectoryIdentity, read_small
+from microos._kernel.storage.files import (
+    CorruptionError,
+    DirectoryIdentity,
+    read_small,
+    wrap_os_errors,
+)
 from microos._kernel.storage.salvage import salvage_identity, salvage_log
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import MemberFile
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
 
 _CONFIG, _ACCOUNTS, _REGISTRY = 2, 6, 7
+
+_FIRST_WITH_CREDENTIAL = 3
 
 _ENCRYPTED_VALUE = b"\x81\xaemicroos.sealed"
 """The start of a MessagePack map with this one key, which a text that mentions it doesn't have."""
@@ -39,6 +48,9 @@ async def has_traces_of_secret(disk: Disk, identity: DirectoryIdentity | None) -
     identity = identity or await salvage_identity(disk)
     if identity is None or not identity.cluster:
         return False
+    with wrap_os_errors("the data directory"):
+        if identity.format >= _FIRST_WITH_CREDENTIAL and CREDENTIAL_FILE not in await disk.names():
+            return True
     salvaged = await salvage_log(disk, identity)
     log = salvaged.log
     entries = log.slice(log.first_index, log.last_index)

@@ -7,7 +7,7 @@ decides whether a directory is secured:
     the file `unsecured`     no: an operator has created it, to give up the secret
     the file `secured`       yes: a node has started with a secret
     the file `member`        yes, if it has the keys of a cluster with join tokens (formats 1 to 4)
-    format 6 or earlier      yes, if it holds anything that takes a secret (`secret_traces.py`)
+    format 6 or earlier      yes, if it shows traces of a secret (`secret_traces.py`)
     anything else            no
 
 Which secret it was isn't recorded, because a machine may be down while the others rotate it.
@@ -62,8 +62,8 @@ async def require_secret(disk: Disk, secret: str | None) -> None:
         if await _read_keys(disk) is None:
             raise StorageError(
                 "the data directory has been used with a cluster secret, but none is set; nothing "
-                "was changed; set MICROOS_SECRET, or to give up the secret and all that it "
-                f"encrypts, create an empty file named `{UNSECURED}` in the data directory",
+                "was changed; set MICROOS_SECRET, or if it had none, or to give up the secret and "
+                f"all that it encrypts, create an empty file named `{UNSECURED}` in it",
                 reason="foreign",
             )
         raise StorageError(

@@ -20,6 +20,7 @@ from tests.project.compatibility.test_formats import SETTINGS, Fixture, simulate
 
 SAVED = Path(__file__).parent
 OTHER_SECRET = format_key(b"other".ljust(32))
+ONCE_UNSECURED = {"credential": bytes(32)}
 
 
 def disk_with(files):
@@ -47,7 +48,7 @@ def open_once(directory, **changes):
 def test_what_only_a_secret_could_have_stored_shows_that_there_was_one(format, lost):
     files = {name: data for name, data in saved(format, "one").items() if not name.startswith(lost)}
 
-    assert trio.run(is_secured, disk_with(files))
+    assert trio.run(is_secured, disk_with(files | ONCE_UNSECURED))
 
 
 @pytest.mark.parametrize("stored", ["config secret", "signing key", "neither"])
@@ -63,10 +64,12 @@ def test_the_log_after_the_snapshot_is_searched_too(stored):
 
         files = cluster.machines[0].memory_disk.seen()
         del files["secured"]
-        disk = disk_with(files)
+        disk = disk_with(files | ONCE_UNSECURED)
         _, *identity = decode(unpack_small("identity", files["identity"]))
         await write_small(disk, "identity", encode([6, *identity]))
         assert await is_secured(disk) == (stored != "neither")
+        await disk.remove("credential")
+        assert await is_secured(disk)
 
     simulate(Fixture(6, "one"), scenario)
 
@@ -87,7 +90,7 @@ def test_peers_on_the_network_show_that_there_was_a_secret(host, expected):
     members = decode(unpack_small("members", files["members"]))
     for member in members[1]:
         member[2][0] = host
-    disk = disk_with({"identity": files["identity"]})
+    disk = disk_with({"identity": files["identity"], **ONCE_UNSECURED})
     trio.run(write_small, disk, "members", encode(members))
 
     assert trio.run(is_secured, disk) == expected
