@@ -21,7 +21,7 @@ from microos._base import limits
 from microos._base.encoding.codec import DECODE_ERRORS, Decoder, encode
 from microos._kernel.formats.commands import OldCommands
 from microos._kernel.formats.step import Part, Parts, Step, StoredKeys
-from microos.errors import RemoteProtocolError, StorageError
+from microos.errors import RemoteProtocolError
 from microos.raft.composite import SYSTEM
 from microos.raft.entry import CommandStamp, EntryKind, LogCommand, RaftEntry, decode_command
 from microos.raft.restore import LastRestore, WritePause
@@ -129,19 +129,8 @@ class Converter:
         return command
 
     def finish(self) -> tuple[str, ...]:
-        """Return a description of everything that the conversion has left out.
-
-        Raises:
-            StorageError: If the secret is evidently not the cluster's.
-        """
+        """Return a description of everything that the conversion has left out."""
         paths = sorted(".".join(context[2:]) for context in self._keys.unreadable)
-        # Format 1's values can only be converted now, so a wrong secret would lose them for good.
-        if self.format == 1 and paths and not self._keys.encrypted_again:
-            raise StorageError(
-                f"the secret doesn't decrypt any of the config's secrets, such as {paths[0]!r}, "
-                "so nothing was converted; set MICROOS_SECRET to the keys that encrypted them",
-                reason="foreign",
-            )
         dropped = sorted(each for step in self._steps for each in step.dropped)
         return (*dropped, *(f"the secret {path!r}, which no key decrypts" for path in paths))
 
@@ -149,18 +138,6 @@ class Converter:
 def is_converted(chunks: Sequence[bytes]) -> bool:
     """Return whether a directory's snapshot was written in format 7 or later."""
     return len(_decode_fields(_join(chunks)[SYSTEM].data)) >= _SYSTEM_FIELDS_OF_FORMAT_7
-
-
-def needs_step(entry: RaftEntry, decoders: Decoders) -> bool:
-    """Return whether an entry holds a command that format 4 knew, and that we don't."""
-    command = _command_in(entry)
-    if command is None:
-        return False
-    try:
-        _require_decodable(command, decoders)
-    except RemoteProtocolError:
-        return OldCommands(LAST_WITH_STEP).is_well_formed(command.state_machine, command.body)
-    return False
 
 
 def _command_in(entry: RaftEntry) -> LogCommand | None:

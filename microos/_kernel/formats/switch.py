@@ -74,6 +74,24 @@ class NextFiles:
         pass  # The directory isn't ours to release.
 
 
+class _Preview(NextFiles):
+    """A `Disk` for reading, on which a committed plan seems to have been carried out."""
+
+    def __init__(self, disk: Disk, plan: _Plan, names: Sequence[str]) -> None:
+        super().__init__(disk)
+        self._stored = {n: n for n in names if n not in plan.removed and not _is_next(n)}
+        self._stored |= {n: _PREFIX + n for n in plan.installed if _PREFIX + n in names}
+
+    async def open(self, name: str, *, create: bool = False) -> DiskFile:
+        assert not create
+        if name not in self._stored:
+            raise FileNotFoundError(name)
+        return await self._disk.open(self._stored[name])
+
+    async def names(self) -> Sequence[str]:
+        return sorted(self._stored)
+
+
 def _is_next(name: str) -> bool:
     """Return whether a switch has written a file. An operator may keep `next-steps` there too."""
     rest = name.removeprefix(_PREFIX).removesuffix(TEMPORARY_SUFFIX)
@@ -119,6 +137,16 @@ async def finish_switch(disk: Disk) -> None:
         for name in filter(_is_next, await disk.names()):
             await disk.remove(name)
         await disk.sync()
+
+
+async def preview_switch(disk: Disk) -> Disk:
+    """Return the files that `finish_switch` would leave, for reading, without changing any."""
+    with wrap_os_errors("the data directory"):
+        names = await disk.names()
+    content = await read_small(disk, _PLAN)
+    if content is None or not await _is_committed(disk, plan := _decode_plan(content), names):
+        return disk
+    return _Preview(disk, plan, names)
 
 
 async def _is_committed(disk: Disk, plan: _Plan, names: Sequence[str]) -> bool:

@@ -7,7 +7,7 @@ All integers are little-endian. The header is 64 bytes long:
 | offset | size | field |
 |---|---|---|
 | 0 | 8 | magic `MICROWAL` |
-| 8 | 2 | version, 1 |
+| 8 | 2 | the directory's format, except that formats 1 to 6 all have 1 here |
 | 10 | 2 | header size, 64 |
 | 12 | 4 | cluster epoch |
 | 16 | 16 | cluster ID |
@@ -52,10 +52,11 @@ from itertools import pairwise
 import msgspec
 
 from microos._base.encoding.hashing import crc32
-from microos._kernel.storage.files import DirectoryIdentity
+from microos._kernel.storage.files import FORMAT, DirectoryIdentity
 
 MAGIC = b"MICROWAL"
-VERSION = 1
+UNKNOWN_FORMAT = 1
+"""What a header has in place of its format, up to format 6."""
 HEADER_SIZE = 64
 HEAD_SIZE = 16
 SEAL_SIZE = 32
@@ -117,6 +118,7 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     previous: int
     """CRC of the previous segment's seal."""
     salt: int
+    format: int
 
 
 class SegmentContents(msgspec.Struct, frozen=True):
@@ -133,12 +135,14 @@ class SegmentContents(msgspec.Struct, frozen=True):
     """Whether the file ends within a record, or lacks the room that is kept for a seal."""
 
 
-def encode_header(identity: DirectoryIdentity, sequence: int, previous: int) -> bytes:
+def encode_header(
+    identity: DirectoryIdentity, sequence: int, previous: int, format: int = FORMAT
+) -> bytes:
     """Encode a segment's 64-byte header."""
     assert sequence > 0
     head = _HEADER.pack(
         MAGIC,
-        VERSION,
+        format,
         HEADER_SIZE,
         identity.epoch,
         identity.cluster.ljust(16, b"\0"),
@@ -153,10 +157,10 @@ def decode_header(data: bytes) -> SegmentHeader | None:
     """Decode a segment's header, or return None if it is invalid."""
     if len(data) < HEADER_SIZE or data[60:64] != _CRC.pack(crc32(data[:60])):
         return None
-    magic, version, size, epoch, cluster, node, sequence, previous = _HEADER.unpack_from(data)
-    if (magic, version, size) != (MAGIC, VERSION, HEADER_SIZE):
+    magic, format, size, epoch, cluster, node, sequence, previous = _HEADER.unpack_from(data)
+    if (magic, size) != (MAGIC, HEADER_SIZE):
         return None
-    return SegmentHeader(epoch, cluster, node.hex(), sequence, previous, salt_of(data))
+    return SegmentHeader(epoch, cluster, node.hex(), sequence, previous, salt_of(data), format)
 
 
 def salt_of(header: bytes) -> int:
@@ -232,7 +236,8 @@ def intact_records(data: bytes, identity: DirectoryIdentity) -> list[WalRecord |
         return [None]
     # The salt is the CRC of the header, which may be damaged. Try the stored CRC, then that of the
     # header's other 60 bytes, and then that of the header that a log's first segment would have.
-    for salt in (salt_of(data), crc32(data[:60]), salt_of(encode_header(identity, 1, 0))):
+    first_headers = [encode_header(identity, 1, 0, format) for format in range(FORMAT, 0, -1)]
+    for salt in (salt_of(data), crc32(data[:60]), *map(salt_of, first_headers)):
         records = list(_scan(data, salt))
         if any(records):
             return records

@@ -81,15 +81,21 @@ class SalvagedLog(msgspec.Struct, kw_only=True):
 
 
 async def salvage_identity(disk: Disk) -> DirectoryIdentity | None:
-    """Return the identity in the newest intact segment header, which lacks the cluster's label."""
+    """Return the identity in the newest intact segment header, which lacks the cluster's label.
+
+    Its format may be `UNKNOWN_FORMAT`, or a later one than ours.
+    """
     with wrap_os_errors("the Raft log"):
         for name in reversed(await disk.names()):
             if not is_part_of_log(name):
                 continue
             if header := decode_header(await read_file(disk, name, HEADER_SIZE)):
-                node_id = NodeId(header.node)
                 return DirectoryIdentity(
-                    node_id=node_id, cluster=header.cluster, epoch=header.epoch, label=None
+                    format=header.format,
+                    node_id=NodeId(header.node),
+                    cluster=header.cluster,
+                    epoch=header.epoch,
+                    label=None,
                 )
     return None
 

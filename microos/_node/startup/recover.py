@@ -12,7 +12,7 @@ from microos._base.types import pack_position
 from microos._kernel.formation.recovery import NO_STATE, RecoveryReport, rebuild_state
 from microos._kernel.formats.directory import saved_keys_of_format_3
 from microos._kernel.formats.secured import is_secured, mark_secured
-from microos._kernel.formats.switch import finish_switch
+from microos._kernel.formats.switch import finish_switch, preview_switch
 from microos._kernel.kernel import Kernel
 from microos._kernel.local.files import NodeFiles
 from microos._kernel.local.local_node import open_local_node
@@ -22,14 +22,16 @@ from microos._kernel.storage.files import (
     CorruptionError,
     DirectoryIdentity,
     load_identity,
+    require_readable_format,
     wrap_os_errors,
 )
+from microos._kernel.storage.records import UNKNOWN_FORMAT
 from microos._kernel.storage.salvage import SalvagedLog, salvage_identity, salvage_log
 from microos._kernel.storage.system import SystemDisk
 from microos._kernel.storage.unsupported import reject_unsupported_directory
 from microos._node.internals import features_of
 from microos._node.node import Node
-from microos._node.startup.upgrade import ConvertedSalvage, convert_salvaged, require_recent_format
+from microos._node.startup.upgrade import ConvertedSalvage, convert_salvaged
 from microos.errors import StorageError
 from microos.event._log.loss_report import describe_chunk
 from microos.monitor._inventory.state_machine import ReplacedHistory
@@ -60,8 +62,9 @@ async def recover_in_runtime(
     runtime: Runtime, directory: Path, *, confirmed: bool, secret: str | None = None
 ) -> RecoveryReport:
     """Like `recover`, but use the disk of the given runtime."""
-    await finish_switch(runtime.disk)
-    identity, log = await _salvage(runtime.disk)
+    if confirmed:
+        await finish_switch(runtime.disk)
+    identity, log = await _salvage(await preview_switch(runtime.disk))
     converted = await convert_salvaged(runtime, identity, log, secret)
     # No vote carries over to the new epoch, so a node can take back the ID that it gave up in a
     # quarantine. The state still knows it by that one.
@@ -76,18 +79,27 @@ async def recover_in_runtime(
 
 
 async def _salvage(disk: Disk) -> tuple[DirectoryIdentity, SalvagedLog]:
-    is_format_lost = False
     try:
         identity = await load_identity(disk)
     except CorruptionError:
         identity = await salvage_identity(disk)
-        is_format_lost = True
+        if identity is not None:
+            _require_known_format(identity.format)
     if identity is None:
         raise StorageError(NO_STATE)
-    log = await salvage_log(disk, identity)
-    if is_format_lost:
-        await require_recent_format(disk, log)
-    return identity, log
+    return identity, await salvage_log(disk, identity)
+
+
+def _require_known_format(format: int) -> None:
+    """Under another format's rules, a log would replay to another state."""
+    require_readable_format(format, "the data directory")
+    if format == UNKNOWN_FORMAT:
+        raise StorageError(
+            "the format version was lost with the file identity, and the log is of format 6 or "
+            "earlier, so nothing was changed; put that file back from a copy of this directory, or "
+            "run `microos-node recover` of the release that last used it, and then start this one",
+            reason="foreign",
+        )
 
 
 async def _recover(

@@ -16,15 +16,9 @@ from msgspec.structs import replace
 from microos._base.telemetry.log_record import log_event
 from microos._base.types import Index
 from microos._kernel.formation.recovery import SkippedEntry
-from microos._kernel.formats.convert import (
-    LAST_WITH_STEP,
-    Converter,
-    Decoders,
-    is_converted,
-    needs_step,
-)
+from microos._kernel.formats.convert import LAST_WITH_STEP, Converter, Decoders, is_converted
 from microos._kernel.formats.directory import StoredLog, saved_keys_of_format_3, write_converted
-from microos._kernel.formats.secured import KEY_FILE, mark_secured, stored_keys
+from microos._kernel.formats.secured import UNSECURED, mark_secured, stored_keys
 from microos._kernel.formats.step import StoredKeys
 from microos._kernel.local.files import REPLAY_BATCH, NodeFiles
 from microos._kernel.local.runtime import Runtime
@@ -35,9 +29,7 @@ from microos._kernel.storage.files import (
     RECOVERY_ADVICE,
     CorruptionError,
     DirectoryIdentity,
-    is_quarantined,
     last_quarantine,
-    save_identity,
     without_advice,
     wrap_os_errors,
 )
@@ -70,40 +62,30 @@ async def upgrade_directory(
         StorageError: If that is impossible. No data has been lost.
     """
     disk = runtime.disk
-    has_steps = identity.format <= LAST_WITH_STEP
     keys = await _keys(disk, identity, settings.cluster, settings.secret)
 
     try:
         log = await _read_log(runtime, identity)
     except CorruptionError as error:
-        if has_steps:
-            # A quarantine would raise the format, and `recover` would then misread the old files.
-            message = f"{without_advice(error)}; {RECOVERY_ADVICE}"
-            raise CorruptionError(message, reason=error.reason, **error.facts) from error
-        await _keep_secured(disk, settings)
-        if not await is_quarantined(disk):  # That marker has to stay until the node has a new ID.
-            await save_identity(disk, identity)
-        return  # `NodeFiles.recover` deals with the damage.
+        # A quarantine would raise the format, and `recover` would then misread the old files.
+        message = f"{without_advice(error)}; {RECOVERY_ADVICE}"
+        raise CorruptionError(message, reason=error.reason, **error.facts) from error
 
     converter = Converter(identity.format, keys)
     if log is not None:
         log = await _convert(runtime, converter, identity.epoch, log)
         _require_all_decoded(converter)
+    await _require_right_secret(disk, identity, keys, settings.secret)
     dropped = await _dropped(disk, converter)
-    if log is not None and has_steps:
+    if log is not None and identity.format <= LAST_WITH_STEP:
         await _replay_on_trial(runtime, identity, log)
 
-    await _keep_secured(disk, settings)
+    if settings.secret is not None:  # Once the format is raised, only the marker shows that.
+        await mark_secured(disk)
     await write_converted(disk, identity, log)
     for each in dropped:
         log_event(runtime.observe, "warning", "node.not_converted", what=each)
     log_event(runtime.observe, "warning", "node.converted", format=identity.format)
-
-
-async def _keep_secured(disk: Disk, settings: Settings) -> None:
-    """Once the format is raised, only the marker shows that the directory needs a secret."""
-    if settings.secret is not None:
-        await mark_secured(disk)
 
 
 async def _keys(
@@ -147,6 +129,26 @@ def _require_all_decoded(converter: Converter) -> None:
         index, number, reason = converter.undecodable[0]
         what = f"entry {index} of its log ({_name_of(number)})"
         raise _refusal(converter.format, f"{what} can't be decoded ({reason})")
+
+
+async def _require_right_secret(
+    disk: Disk, identity: DirectoryIdentity, keys: StoredKeys, secret: str | None
+) -> None:
+    """Format 1's secrets can only be converted now, so a wrong key would lose them for good."""
+    if identity.format != 1 or keys.encrypted_again or not keys.unreadable:
+        return
+    # The marker alone isn't enough, because it promises that the old secret brings them back.
+    with wrap_os_errors("the data directory"):
+        if secret is not None and UNSECURED in await disk.names():
+            return
+    path = ".".join(min(keys.unreadable)[2:])
+    raise StorageError(
+        f"the secret doesn't decrypt any of the config's secrets, such as {path!r}, so nothing was "
+        "converted; set MICROOS_SECRET to the keys that encrypted them; if those are lost, give "
+        f"the values up for good by setting a new secret and creating an empty file named "
+        f"`{UNSECURED}` in the data directory",
+        reason="foreign",
+    )
 
 
 async def _replay_on_trial(runtime: Runtime, identity: DirectoryIdentity, log: StoredLog) -> None:
@@ -241,36 +243,13 @@ async def convert_salvaged(
     keys = await _keys(runtime.disk, identity, identity.label or "local", secret)
     converter = Converter(identity.format, keys)
     new = await _convert(runtime, converter, identity.epoch, StoredLog(mark, log.snapshot, entries))
+    await _require_right_secret(runtime.disk, identity, keys, secret)
     skipped = [SkippedEntry(i, _name_of(number), why) for i, number, why in converter.undecodable]
     return ConvertedSalvage(
         replace(log, log=RaftLog(new.entries, mark), snapshot=tuple(new.snapshot)),
         tuple(skipped),
         await _dropped(runtime.disk, converter),
     )
-
-
-async def require_recent_format(disk: Disk, log: SalvagedLog) -> None:
-    """Raise if a log, whose format was lost with the identity, may need any step of conversion."""
-    mark = log.log.mark
-    if mark is None or not log.snapshot:
-        return
-    may_be_made_up = mark.index == 1 and log.damage  # Salvaging replaces a lost first snapshot.
-    if is_converted(log.snapshot) and not may_be_made_up:
-        return
-
-    # `log-end` rules out formats 1 to 3. Format 4 only needs its step for its join tokens, and
-    # for the entries that it has inherited.
-    with wrap_os_errors("the data directory"):
-        names = await disk.names()
-    decoders = _decoders()
-    has_old_entry = any(needs_step(entry, decoders) for entry in _entries_of(log))
-    if LOG_END not in names or KEY_FILE in names or has_old_entry:
-        raise StorageError(
-            "the format version was lost with the file identity, and the log may be of format 4 or "
-            "earlier, so nothing was changed; run `microos-node recover` of the release that last "
-            "used the directory, and then start this one",
-            reason="foreign",
-        )
 
 
 def _entries_of(log: SalvagedLog) -> Sequence[RaftEntry]:

@@ -153,10 +153,22 @@ async def test_a_wrong_secret_converts_nothing_of_format_1():
     disk = disk_of(1)
     files = disk.seen()
 
-    with pytest.raises(StorageError, match="doesn't decrypt any"):
+    with pytest.raises(StorageError, match=r"doesn't decrypt any.*`unsecured`"):
         await convert(disk, SETTINGS.replace(secret="ab" * 32))
 
     assert disk.seen() == files
+
+
+async def test_format_1_opens_without_its_config_secrets_if_they_are_given_up_for_good():
+    disk = disk_of(1)
+    disk.add("unsecured", b"")
+
+    with pytest.raises(StorageError, match="doesn't decrypt any"):
+        await convert(disk, SETTINGS.replace(secret=None))
+    lines = await convert(disk, SETTINGS.replace(secret="ab" * 32))
+
+    assert any("log.password" in dict(line.fields).get("what", "") for line in lines)
+    assert {"secured", "unsecured"}.intersection(disk.seen()) == {"secured"}
 
 
 # No entry is skipped.
@@ -244,9 +256,10 @@ def damage_last_segment(files):
     files[name] = files[name][: end - 1]
 
 
+@pytest.mark.parametrize("format", [3, 6])
 @pytest.mark.parametrize("damage", ["cut", "quarantined"])
-async def test_a_damaged_log_keeps_its_format_for_the_recovery(damage):
-    disk = disk_of(3)
+async def test_a_damaged_log_keeps_its_format_for_the_recovery(damage, format):
+    disk = disk_of(format)
     if damage == "cut":
         files = disk.seen()
         damage_last_segment(files)
@@ -315,24 +328,64 @@ def test_a_recovery_reports_the_entries_that_it_cannot_decode(monkeypatch):
     simulate(fixture, scenario)
 
 
-@pytest.mark.parametrize(
-    ("format", "name", "is_refused"),
-    [(3, "one", True), (4, "tokens", True), (4, "inherited", True), (6, "one", False)],
-)
-def test_a_recovery_without_the_identity_never_guesses_an_old_format(format, name, is_refused):
-    fixture = Fixture(format, name)
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_dry_run_leaves_an_interrupted_conversion_as_it_is(is_committed):
+    async def scenario(cluster, shop):
+        disk = disk_of(3)
+        identity = disk.seen()["identity"]
+
+        async def kill(operation, name):
+            seen = disk.seen()
+            if "next-files" in seen and (seen["identity"] != identity) == is_committed:
+                disk.kill()
+
+        disk.before = kill
+        with pytest.raises(StorageError):
+            await convert(disk)
+        files = disk.seen()
+        assert "next-files" in files
+        cluster.machines[0].memory_disk.restore(files)
+
+        report = await recover(cluster, confirmed=False)
+
+        assert cluster.machines[0].memory_disk.seen() == files
+        confirmed = await recover(cluster, confirmed=True)
+        assert (report.index, report.skipped) == (confirmed.index, ())
+        await start(cluster, 0)
+        await Fixture(3, "one").assert_is_in(cluster[0])
+
+    simulate(Fixture(3, "one"), scenario)
+
+
+@pytest.mark.parametrize("format", [3, 4, 6])
+def test_a_recovery_without_the_identity_never_guesses_an_old_format(format):
+    fixture = Fixture(format, "one")
     files = unpack(fixture.archive)[0]
     del files["identity"]
 
     async def scenario(cluster, shop):
         cluster.machines[0].memory_disk.restore(files)
-        if is_refused:
-            with pytest.raises(StorageError, match="format version was lost"):
-                await recover(cluster, confirmed=True)
-            assert cluster.machines[0].memory_disk.seen() == files
-        else:
+        with pytest.raises(StorageError, match="format version was lost"):
             await recover(cluster, confirmed=True)
-            await start(cluster, 0)
-            await fixture.assert_is_in(cluster[0])
+        assert cluster.machines[0].memory_disk.seen() == files
+
+    simulate(fixture, scenario)
+
+
+@pytest.mark.parametrize("format", [3, 6])
+def test_a_converted_directory_is_recovered_without_its_identity(format):
+    fixture = Fixture(format, "one")
+
+    async def scenario(cluster, shop):
+        disk = disk_of(format)
+        await convert(disk)
+        files = disk.seen()
+        del files["identity"]
+        cluster.machines[0].memory_disk.restore(files)
+
+        await recover(cluster, confirmed=True)
+
+        await start(cluster, 0)
+        await fixture.assert_is_in(cluster[0])
 
     simulate(fixture, scenario)
