@@ -21,12 +21,12 @@ from tests.support.decoders import decoders
 from tests.support.simulator.fuzzer import MessageFuzzer
 
 
-@cache
 def _is_current(kind: type) -> bool:
     """Return false for the frozen types of earlier formats, which share names with today's."""
     return not kind.__module__.startswith("microos._kernel.formats.")
 
 
+@cache
 def message_types() -> dict[str, Any]:
     """Return the structs and enumerations in the package's messages, by name."""
     roots = [kind for _, kind in decoders()]  # This also imports every module.

@@ -10,6 +10,7 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+from msgspec.msgpack import decode
 from msgspec.structs import replace
 
 from microos._base.encoding.codec import encode
@@ -24,6 +25,7 @@ from microos._node.startup import upgrade
 from microos._node.startup.recover import recover_in_runtime
 from microos.config._state_machine import ConfigStateMachine
 from microos.errors import RemoteProtocolError, StorageError
+from microos.raft.composite import CompositeStateMachine
 from microos.raft.entry import (
     EntryKind,
     LogCommand,
@@ -32,6 +34,7 @@ from microos.raft.entry import (
     RaftEntry,
     decode_command,
 )
+from microos.task._queue.state_machine import TaskStateMachine
 from tests.project.compatibility.formats.archives import unpack
 from tests.project.compatibility.test_formats import SETTINGS, Fixture, simulate, start
 
@@ -193,22 +196,42 @@ async def test_an_entry_that_only_its_own_release_decodes_stops_the_start(format
     assert disk.seen() == files
 
 
-async def test_a_command_that_was_malformed_stays_rejected_although_we_could_decode_it():
-    disk = disk_of(4)
+async def append(disk, kind, data):
     identity, log = await stored(disk)
     last = log.entries[-1]
-    # Format 4 had no state machine for uploads, and tag 3 drops one.
-    command = LogCommand(17, 1, 1, 0, encode([3, 1]))
-    entry = RaftEntry(last.term, last.index + 1, last.time, EntryKind.COMMAND, encode(command))
+    entry = RaftEntry(last.term, last.index + 1, last.time, kind, data)
     disk.kill()
     wal, _ = await WriteAheadLog.open(disk.attach(), identity)
     await wal.write([PersistBatch(PersistToken(0, last.term), (entry,), None, None)])
     await wal.close()
 
+
+async def test_a_command_that_was_malformed_stays_rejected_although_we_could_decode_it():
+    disk = disk_of(4)
+    # Format 4 had no state machine for uploads, and tag 3 drops one.
+    command = LogCommand(17, 1, 1, 0, encode([3, 1]))
+    await append(disk, EntryKind.COMMAND, encode(command))
+
     await convert(disk)
 
     _, converted = await stored(disk)
     assert decode_command(converted.entries[-1].data) == replace(command, body=b"")
+
+
+@pytest.mark.parametrize("format", [2, 3, 4])
+async def test_an_election_in_the_old_log_leaves_its_tasks_under_the_old_rules(format):
+    disk = disk_of(format)
+    await append(disk, EntryKind.EMPTY, b"")
+    await convert(disk)
+    identity, log = await stored(disk)
+
+    state = CompositeStateMachine(identity.epoch, upgrade.state_machines())
+    state.restore(log.snapshot)
+    for entry in log.entries:
+        state.apply(entry)
+
+    versions = {number: version for number, version, _ in map(decode, state.snapshot())}
+    assert versions[TaskStateMachine.number] < 0
 
 
 async def test_a_log_that_fails_to_replay_is_not_converted(monkeypatch):
@@ -331,7 +354,7 @@ def test_a_recovery_reports_the_entries_that_it_cannot_decode(monkeypatch):
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_a_dry_run_leaves_an_interrupted_conversion_as_it_is(is_committed):
     async def scenario(cluster, shop):
-        disk = disk_of(3)
+        disk = disk_of(1)
         identity = disk.seen()["identity"]
 
         async def kill(operation, name):
@@ -352,9 +375,9 @@ def test_a_dry_run_leaves_an_interrupted_conversion_as_it_is(is_committed):
         confirmed = await recover(cluster, confirmed=True)
         assert (report.index, report.skipped) == (confirmed.index, ())
         await start(cluster, 0)
-        await Fixture(3, "one").assert_is_in(cluster[0])
+        await Fixture(1, "one").assert_is_in(cluster[0])
 
-    simulate(Fixture(3, "one"), scenario)
+    simulate(Fixture(1, "one"), scenario)
 
 
 @pytest.mark.parametrize("format", [3, 4, 6])
