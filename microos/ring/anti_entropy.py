@@ -182,8 +182,7 @@ class AntiEntropy:
     @property
     def deadline(self) -> float:
         fetch_at = self._rate_limit_until - TRANSFER_BURST if self._throttled else inf
-        has_leftovers = self.replica.store.tombstones or self.replica.promises.doubts
-        purge_at = self._purge_at if has_leftovers else inf
+        purge_at = self._purge_at if self.replica.has_leftovers else inf
         return min(self._fill_at, self._compare_at, purge_at, self._drop_at, fetch_at)
 
     @property

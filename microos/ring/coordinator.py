@@ -243,11 +243,11 @@ class KeyCoordinator:
         return bool(self.handles)
 
     def _execute_alone(self, request: CoordinateRequest, now: float) -> object:
-        if request.increment is not None:
-            return self.alone.increment(request.slot, request.name, request.increment, now)
-        assert request.entry is not None
+        entry = request.entry or b""
         condition = version_to_int(request.condition)
-        return self.alone.write_if(request.slot, request.name, request.entry, condition, now)
+        return self.alone.change(
+            request.slot, request.name, entry, condition, request.increment, now
+        )
 
     def _execute(self, number: int, request: CoordinateRequest, sender: NodeId, now: float) -> None:
         """Start operation `number` for another node's increment, conditional write or read."""

@@ -3,6 +3,7 @@
     a key's name             its entry, with the expiry on the owner's clock
     `watermark_name(slot)`   the slot's GC watermark
     `HEADER`                 a `MirrorHeader`, which is only there once the copy is complete
+    `POSITION`               where the writes in place begin that the copy lacks, if there are any
 
 `kv/_memory/mirror.py` keeps a sole owner's up to date. Other owners only write one when they stop.
 
@@ -37,6 +38,9 @@ HEADER = SEPARATOR + b"header 2"
 
 FORMAT_6_HEADER = SEPARATOR + b"header 1"
 """Where a mirror of format 6 has its header. Its entries are valid as they are."""
+
+POSITION = SEPARATOR + b"journal"
+"""Where a mirror names the open segment of its journal, in which workers write in place."""
 
 BATCH_NAMES = 256
 BATCH_BYTES = limits.MIB
@@ -159,7 +163,7 @@ def fill(
     for name, saved in contents.items():
         if name in watermark_slots:
             store.raise_gc_watermark(watermark_slots[name], saved)
-        elif name not in (HEADER, FORMAT_6_HEADER):
+        elif name not in (HEADER, FORMAT_6_HEADER, POSITION):
             slot = slot_of_name(name)
             entry = shift_expiry(saved, shift_ms, now_ms)
             if name.startswith(results):

@@ -10,7 +10,7 @@ per key. A stream expires if the watching node stops polling. The client side is
 Threads: one at a time, like the `StoreCore` that runs it.
 """
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Container, Iterable, Iterator
 from math import inf
 from typing import NamedTuple
@@ -20,7 +20,7 @@ from microos._base.ordered_set import OrderedSet
 from microos._base.types import NodeId
 from microos.ring.deadlines import DeadlineQueue
 from microos.ring.effects import DeferredResponse
-from microos.ring.entry import HEADER_SIZE
+from microos.ring.entry import HEADER_SIZE, bucket_prefix_of
 from microos.ring.messages import KeyChangesResponse, PollKeysRequest, ReplicaCode, WatchKeysRequest
 from microos.ring.replica import Replica
 from microos.ring.version_clock import VersionClock
@@ -70,6 +70,8 @@ class ChangeStreamTable:
         self._by_name: dict[bytes, OrderedSet[KeyChangeStream]] = {}
         self._count = 0
         """The number of watched keys, summed over all streams."""
+        self.buckets: Counter[bytes] = Counter()
+        """The same for each bucket that has any, by its prefix. Callers must not modify this."""
         self._timers: DeadlineQueue[KeyChangeStream] = DeadlineQueue()
         self._deferred: OrderedSet[bytes] = OrderedSet()
         self._deferred_until = inf
@@ -104,6 +106,7 @@ class ChangeStreamTable:
         for slot, name in request.add:
             if name not in stream.slots:
                 self._count += 1
+                self.buckets[bucket_prefix_of(name)] += 1
             stream.slots[name] = slot
             self._by_name.setdefault(name, OrderedSet()).add(stream)
             self._mark_changed(stream, name)  # The next poll reports the key's current state.
@@ -183,6 +186,10 @@ class ChangeStreamTable:
         for name in names:
             if stream.slots.pop(name, None) is not None:
                 self._count -= 1
+                prefix = bucket_prefix_of(name)
+                self.buckets[prefix] -= 1
+                if not self.buckets[prefix]:
+                    del self.buckets[prefix]
                 stream.changed.pop(name, None)
                 self._by_name[name].remove(stream)
                 if not self._by_name[name]:
@@ -205,6 +212,8 @@ class ChangeStreamTable:
         streams = self._streams.values()
         assert self._count == sum(len(stream.slots) for stream in streams)
         assert self._count == sum(map(len, self._by_name.values())) <= limits.KV_WATCHERS_MAX
+        names = [name for stream in streams for name in stream.slots]
+        assert dict(self.buckets) == Counter(map(bucket_prefix_of, names))
         assert all(stream.changed.keys() <= stream.slots.keys() for stream in streams)
         assert len(self._timers) <= len(streams)
 
@@ -245,10 +254,11 @@ class WatchResponder:
 
     def respond_to_polls(self, now: float) -> None:
         """Respond to the polls that have changes to report or have timed out."""
-        store = self._replica.store
-        changed = store.changed
-        store.changed = OrderedSet()
-        self._watchers.notify(changed)
+        if self._replica.has_changes:
+            store = self._replica.store
+            changed = store.changed
+            store.changed = OrderedSet()
+            self._watchers.notify(changed)
         for poll in self._watchers.take(now):
             heads = self._heads_of(poll.keys, now)
             response = KeyChangesResponse(

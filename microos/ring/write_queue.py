@@ -39,6 +39,10 @@ class ConditionalWriteQueues:
         """The numbers of all queued operations, including the running ones."""
         return self._keys.keys()
 
+    def names(self) -> list[bytes]:
+        """Return the names of the keys that have a queue."""
+        return [name for _, name in self._queues]
+
     def front(self, slot: int, name: bytes) -> ConditionalWrite | None:
         """Return the key's running operation, if it has one."""
         queue = self._queues.get((slot, name))
