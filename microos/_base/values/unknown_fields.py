@@ -436,14 +436,37 @@ def _doubtful_records(origins: dict[_Part, _Part]) -> Iterator[_Part]:
     for new, old in origins.items():
         gone = list(filter(has_lost_fields, unpaired(old)))
         added = unpaired(new)
-        # In a list or a set, any item without an ID could be an edited copy.
-        if new.shape.kind == "list":
-            classes = {each.shape.cls for each in gone}
-            yield from (each for each in added if each.id is None and each.shape.cls in classes)
+        # In a list or a set, an item without an ID could be an edited copy of one in its place.
+        # A history that is trimmed at one end and extended at the other has no such item.
+        if new.shape.kind == "list" and gone:
+            places = _places(old, new, origins)
+            vacated = {(each.shape.cls, places.get(each)) for each in gone}
+            for each in added:
+                if each.id is None and (each.shape.cls, places.get(each)) in vacated:
+                    yield each
         vanished.update(each.likeness() for each in gone)
         appeared += added
     # Elsewhere, a record has a key or a field of its own, so we only suspect one that looks moved.
     yield from (each for each in appeared if each.likeness() in vanished)
+
+
+def _places(before: _Part, after: _Part, origins: dict[_Part, _Part]) -> dict[_Part, int]:
+    """Return how many of a list's remaining items precede each record, old or new.
+
+    The result is empty if places prove nothing, as in a set or a list that has been reordered.
+    """
+    olds, news = list(before.children.values()), list(after.children.values())
+    remaining = [origins[new] for new in news if new in origins]
+    kept = set(remaining)
+    if not isinstance(after.value, Sequence) or remaining != [old for old in olds if old in kept]:
+        return {}
+    places = {}
+    for items in (olds, news):
+        count = 0
+        for item in items:
+            places |= dict.fromkeys(item.outer_records(), count)
+            count += item in kept or item in origins
+    return places
 
 
 def _names_in(part: _Part) -> list[str]:
