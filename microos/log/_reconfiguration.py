@@ -81,7 +81,7 @@ def _repairing() -> Iterator[None]:
     root = logging.root
     level = root.level
     lasting = [each for each in root.handlers if isinstance(each, LastingHandler)]
-    # Alembic's `env.py` calls `fileConfig` just as an application would, so only the stack tells.
+    # Alembic calls `fileConfig` just as an application would, so only the stack tells.
     modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
     if not any(name.startswith("alembic.") for name in modules):
         lasting = [each for each in lasting if not each.is_replaceable]

@@ -18,6 +18,7 @@ EXEMPT = {
         "SystemClock _TimerTask",
         "the real clock; everything else takes a Clock",
     ),
+    "_base/concurrency/generators.py": ("_is_closed_without_yield", "caches a pure function"),
     "_kernel/net/reading.py": ("_unused_buffers", "scratch space for reading real sockets"),
     "_kernel/net/system.py": ("*", "real sockets"),
     "_kernel/net/shared_loopback.py": ("*", "real sockets"),

@@ -57,7 +57,7 @@ def _is_in_yield_from(frame: FrameType) -> bool:
     return is_sending and code.co_flags & _KINDS == CO_GENERATOR
 
 
-@lru_cache(1024)  # det: a pure function
+@lru_cache(1024)
 def _is_closed_without_yield(code: CodeType, offset: int) -> bool:
     """Return whether the instruction at `offset` enters a `with` statement that has no `yield`."""
     bytecode: Any = dis.Bytecode(code)

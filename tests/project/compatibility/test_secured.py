@@ -16,7 +16,7 @@ from microos._kernel.storage.memory import MemoryDisk
 from microos.errors import StorageError
 from tests.project.compatibility.formats import workload
 from tests.project.compatibility.formats.archives import unpack
-from tests.project.compatibility.test_formats import SETTINGS, Fixture, simulate, start
+from tests.project.compatibility.formats.opening import SETTINGS, Fixture, simulate, start
 
 SAVED = Path(__file__).parent
 OTHER_SECRET = format_key(b"other".ljust(32))

@@ -359,8 +359,8 @@ PLANTED_BUGS = (
         name="publishes-nothing-to-a-draft",
         breaks="A rewritten mirror lacks the writes that were made meanwhile.",
         module="microos.kv._memory.mirror",
-        text="for table in (self._table, self._draft):",
-        replacement="for table in (self._table,):",
+        text="self._draft.write(changes)",
+        replacement="pass",
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_a_draft_gets_the_changes_to_keys_that_it_has_copied_already",
     ),

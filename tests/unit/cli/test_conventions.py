@@ -266,7 +266,7 @@ def test_recovery_asks_for_confirmation(
 ) -> None:
     runs = []
 
-    async def fake_recover(directory: Path, *, confirmed: bool) -> Any:
+    async def fake_recover(directory: Path, *, confirmed: bool, secret) -> Any:
         runs.append(confirmed)
         return MagicMock()
 

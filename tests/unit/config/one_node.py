@@ -4,7 +4,6 @@ from os import urandom
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock
 
 import trio
 
@@ -69,8 +68,11 @@ class OneNode:
         self.config = Config(kernel, resolver, values)
         self._features = SimpleNamespace(
             config_edits=ConfigEdits(resolver, values),
-            declared_secrets=SimpleNamespace(collect=AsyncMock(return_value=SecretMasks())),
+            declared_secrets=SimpleNamespace(masks=SecretMasks),
         )
+
+    def declare_type(self, kind, name, codec):
+        pass
 
     def register(self, state_machine: ConfigStateMachine, on_event: Any) -> None:
         self._state_machine = state_machine

@@ -123,7 +123,12 @@ class Local:
 
     def kv(self) -> Kv:
         runtime = SimpleNamespace(clock=SimpleNamespace(now=lambda: self.now))
-        kernel = SimpleNamespace(access=Authorizer("", lambda denial: None), runtime=runtime)
+        kernel = SimpleNamespace(
+            access=Authorizer("", lambda denial: None),
+            runtime=runtime,
+            log=SimpleNamespace(is_stale=False),
+            declare_type=lambda kind, name, codec: None,
+        )
         durable = cast(Any, SimpleNamespace(declared=DurableNames()))
         near_cache = cast(Any, SimpleNamespace(is_enabled=False))
         buckets = Buckets(cast(Kernel, kernel), cast(StoreDriver, self), durable, near_cache, 5.0)

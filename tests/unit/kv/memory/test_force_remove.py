@@ -1,6 +1,7 @@
 """`node.kv.force_remove`: the nodes that it accepts, and the command that it submits."""
 
 from typing import Any, cast
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -33,7 +34,7 @@ class FakeKernel:
 
     def __init__(self) -> None:
         # This object stands in for every part of the kernel.
-        self.members = self.ring = self.log = self
+        self.members = self.ring = self.log = self.runtime = self.clock = self
         self.access = Authorizer("", lambda denial: None)
         self.state = RingState()
         for number, boot in enumerate((1, 2), 1):
@@ -81,7 +82,7 @@ def member(node_id: NodeId, boot: int) -> RingMember:
 
 def kv_on(kernel: FakeKernel) -> Kv:
     unused = cast(Any, None)
-    buckets = Buckets(cast(Any, kernel), unused, unused, unused, 5.0)
+    buckets = Buckets(cast(Any, kernel), MagicMock(), MagicMock(), MagicMock(), 5.0)
     return Kv(cast(Any, kernel), buckets, unused, unused)
 
 
