@@ -10,6 +10,7 @@
     user of a Unix socket       SO_PEERCRED                  none; file permissions apply
     private keys for OpenSSL    memfd_create                 a temporary file
     usable CPUs                 affinity, cgroup quota       all of them
+    a journal of writes         O_APPEND, by mountinfo       none; workers send requests
     memory limit, tmpfs         cgroup v2, mountinfo         assumed to be absent
     dying with the parent       a signal from the kernel     a thread, which needs the GIL
     adopting orphans            PR_SET_CHILD_SUBREAPER       none; a daemon escapes
@@ -822,13 +823,18 @@ def _parse_start_time(year: str, month: str, day: str, clock: str) -> float:
 
 def is_in_memory(path: Path) -> bool:
     """Return whether a path is known to be on a file system that has no disk."""
+    return file_system_of(path) in (b"tmpfs", b"ramfs")
+
+
+def file_system_of(path: Path) -> bytes:
+    """Return Linux's name for the type of a directory's file system, or nothing if unknown."""
     with suppress(OSError):
         device = path.stat().st_dev
         number = b"%d:%d" % (os.major(device), os.minor(device))
         for mount in Path("/proc/self/mountinfo").read_bytes().splitlines():
             if mount.split()[2] == number:
-                return b" - tmpfs " in mount or b" - ramfs " in mount
-    return False
+                return mount.partition(b" - ")[2].partition(b" ")[0]
+    return b""
 
 
 def spare_memory() -> float:

@@ -1,9 +1,10 @@
 """Tables (`tables.py`) in LMDB, a B-tree in a memory-mapped file whose readers never wait.
 
-    NAME          the B-tree, in which each value has a checksum
-    NAME-lock     LMDB's list of readers
-    NAME-state    digests of the contents, the identity of the files, and the readers' marks
-    restoring-N   one for each attempt to restore; empty, so that it fits on a full disk
+    NAME            the B-tree, in which each value has a checksum
+    NAME-lock       LMDB's list of readers
+    NAME-state      digests of the contents, the identity of the files, and the readers' marks
+    NAME-N-journal  what other processes have appended (`journal_file.py`)
+    restoring-N     one for each attempt to restore; empty, so that it fits on a full disk
 
 | Hazard | Remedy |
 |---|---|
@@ -12,7 +13,7 @@
 | A paused reader keeps pages from being reused | `needs_replacing` |
 | A killed reader stays in the list | the next one removes it |
 | A forked child would release its parent's snapshot | readers are closed before a fork |
-| Touching a hole in a mapped file is fatal on a full disk | the two small files have none |
+| Touching a hole in a mapped file is fatal on a full disk | the small files have none |
 | Keys have at most 511 bytes | a longer one is hashed, and continues in its record |
 
 Source: Chu, "MDB: A Memory-Mapped Database and Backend for OpenLDAP" (LDAPCon 2011), and the
@@ -23,8 +24,10 @@ import errno
 import fcntl
 import mmap
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property
 from hashlib import sha256
 from itertools import starmap
 from pathlib import Path
@@ -39,11 +42,14 @@ from microos._base.encoding.hashing import xxh3
 from microos._base.process import platform
 from microos._base.process.forks import close_in_children
 from microos._kernel.storage.files import is_numbered
-from microos._kernel.storage.tables import TABLE_PREFIX, LoadedTable
+from microos._kernel.storage.journal_file import FILE_SYSTEMS, AppendedFile
+from microos._kernel.storage.tables import JOURNAL_MAX, TABLE_PREFIX, LoadedTable
 
 LOCK_SUFFIX = "-lock"
 STATE_SUFFIX = "-state"
 ATTEMPT_PREFIX = "restoring-"
+
+_JOURNAL_SUFFIX = re.compile(r"-\d+-journal\Z")
 
 READ_BYTES = 256 * limits.KIB
 """How much of a saved table is read at a time."""
@@ -103,7 +109,7 @@ class LmdbTables:
     def set_restore_attempts(self, count: int) -> None:
         recorded = self.restore_attempts()
         for number in range(recorded, count):
-            _create_zeros(self._attempt_file(number), 0)
+            _create_file(self._attempt_file(number), b"")
         for number in reversed(range(count, recorded)):
             os.unlink(self._attempt_file(number))
 
@@ -129,14 +135,39 @@ class LmdbTables:
         return LoadedTable(values, is_latest=is_same_file and _has_stayed_mounted(path, state))
 
     def remove(self, name: str) -> None:
+        with suppress(FileNotFoundError):
+            for each in os.listdir(self._directory):
+                if each.startswith(name) and _JOURNAL_SUFFIX.match(each, len(name)):
+                    os.truncate(self._directory / each, JOURNAL_MAX)
         (self._directory / name).unlink(missing_ok=True)
         # This also finds the files that a crash has left behind in the middle of a removal.
         with suppress(OSError):
             names = os.listdir(self._directory)
             for each in names:
                 table = each.removesuffix(LOCK_SUFFIX).removesuffix(STATE_SUFFIX)
+                table = _JOURNAL_SUFFIX.sub("", table)
                 if is_numbered(table, TABLE_PREFIX) and table not in names:
                     (self._directory / each).unlink()
+
+    def create_journal(self, table: str, number: int, head: bytes) -> AppendedFile | None:
+        if self._file_system not in FILE_SYSTEMS:
+            return None
+        _create_file(self._journal_path(table, number), head)
+        return self.open_journal(table, number, len(head))
+
+    def open_journal(self, table: str, number: int, head_size: int) -> AppendedFile:
+        return AppendedFile(self._journal_path(table, number), head_size)
+
+    def remove_journal(self, table: str, number: int) -> None:
+        with suppress(FileNotFoundError):
+            os.unlink(self._journal_path(table, number))
+
+    def _journal_path(self, table: str, number: int) -> str:
+        return str(self._directory / f"{table}-{number}-journal")
+
+    @cached_property
+    def _file_system(self) -> bytes:
+        return platform.file_system_of(self._directory)
 
 
 class _SavedValues(Mapping[bytes, bytes]):
@@ -203,14 +234,14 @@ class LmdbWriter:
         self._path = str(path)
         self._content_size = 0
 
-        _create_zeros(self._path + LOCK_SUFFIX, LOCK_SIZE)
-        _create_zeros(self._path + STATE_SUFFIX, STATE_SIZE)
+        _create_file(self._path + LOCK_SUFFIX, bytes(LOCK_SIZE))
+        _create_file(self._path + STATE_SUFFIX, bytes(STATE_SIZE))
         self._marks, self._state = _map_state(self._path)
 
         with ExitStack() as on_failure:
             self._state_file = on_failure.enter_context(open(self._path + STATE_SUFFIX, "r+b", 0))
             fcntl.flock(self._state_file, fcntl.LOCK_EX)  # See `_require_live_writer`.
-            _create_zeros(self._path, 0)
+            _create_file(self._path, b"")
             self._environment = on_failure.enter_context(
                 lmdb.open(self._path, subdir=False, map_size=_map_size_for(size), sync=False)
             )
@@ -319,21 +350,26 @@ class LmdbReader:
         return self._environment is not None and os.access(self._path, os.F_OK)
 
     def get(self, key: bytes) -> bytes | None:
+        return self.read(key)[1]
+
+    def read(self, key: bytes) -> tuple[int, bytes | None]:
         environment = self._environment
         if environment is None:
             raise OSError("it was closed for a fork")
         stored_key, rest_of_key = _split(key)
         try:
-            record = environment.begin().get(stored_key)  # Dropping the transaction ends it.
+            transaction = environment.begin()  # Dropping it ends it.
+            commit = transaction.id()
+            record = transaction.get(stored_key)
         except lmdb.Error as error:
             raise OSError(str(error)) from error
         if record is None:
-            return None
+            return commit, None
         value = bytes(record[_RECORD_HEAD.size + len(rest_of_key) :])
         if int.from_bytes(record[:8], "little") != xxh3(value, xxh3(key)):
             self._state[IS_DAMAGED] = 1
             raise OSError("a value is damaged")
-        return value
+        return commit, value
 
     def mark(self, key: bytes) -> None:
         index = xxh3(key) % MARKS
@@ -422,10 +458,10 @@ def _identity_of(path: str) -> int:
     return xxh3(f"{platform.clock_id()} {status.st_dev} {status.st_ino}".encode())
 
 
-def _create_zeros(path: str, size: int) -> None:
+def _create_file(path: str, contents: bytes) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with open(descriptor, "wb") as file:
-        file.write(bytes(size))
+        file.write(contents)
 
 
 def _map_state(path: str) -> tuple[mmap.mmap, memoryview]:

@@ -1,9 +1,11 @@
 """The interface to *tables*: files that map bytes to bytes, with one writer and many readers.
 
-    the directory's member ── write ──▶ table ◀── get ── other processes on the machine
+    the directory's member ── write ──▶ table ◀── read ── other processes on the machine
 
 A write is atomic, and readers see it as soon as it returns. It isn't synced, so it survives the
 death of every process, but not a power cut. Only the process that has created a table writes to it.
+
+Other processes may append to a table's *journals* instead, which last as long as its writes do.
 
 The calls are synchronous, because they take microseconds. Every failure is an `OSError`.
 `lmdb_tables.py` implements the interface, and `testing/_sim/tables.py` simulates it.
@@ -12,8 +14,39 @@ The calls are synchronous, because they take microseconds. Every failure is an `
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 
+from microos._base import limits
+
 TABLE_PREFIX = "keys-"
 """A table's name is this, followed by two numbers (see `is_numbered`)."""
+
+JOURNAL_MAX = 4 * limits.MIB
+"""Nothing counts that reaches this offset, so extending a journal to it shuts out all writers."""
+
+
+class AppendError(OSError):
+    """An append has certainly not written its last byte, although it may have written others."""
+
+
+class JournalFile(Protocol):
+    """A file that many processes append to. It is thread-safe, and closes with its last reference.
+
+    Appends and `extend` have one order. A reader may see the first part of an append in progress.
+    """
+
+    head: memoryview
+    """The first bytes of the file, which all processes share and may change."""
+
+    def append(self, data: bytes) -> int:
+        """Add to the file, and return the offset at which `data` ends, or raise `AppendError`."""
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Return `size` bytes, or fewer at the end of the file."""
+
+    def size(self) -> int:
+        """Return the file's size, or raise if it has been removed."""
+
+    def extend(self, size: int) -> None:
+        """Set the file's size, filling it with zeros. This works on a full disk."""
 
 
 class TableWriter(Protocol):
@@ -49,6 +82,9 @@ class TableReader(Protocol):
         """Return false if the table has been removed, or must be opened again."""
 
     def get(self, key: bytes) -> bytes | None: ...
+
+    def read(self, key: bytes) -> tuple[int, bytes | None]:
+        """Return a number that identifies the latest write, and the key's value after it."""
 
     def mark(self, key: bytes) -> None:
         """Let the writer know that a key is in use."""
@@ -91,4 +127,15 @@ class TableDirectory(Protocol):
         """Check a table that may be damaged. This blocks, so call it through `Runtime.work`."""
 
     def remove(self, name: str) -> None:
-        """Remove a table if it exists. This works on a full disk."""
+        """Remove a table if it exists. This works on a full disk.
+
+        Its journals are extended to `JOURNAL_MAX` first, and removed last.
+        """
+
+    def create_journal(self, table: str, number: int, head: bytes) -> JournalFile | None:
+        """Create a journal that begins with `head`, or return None if the file system is unfit."""
+
+    def open_journal(self, table: str, number: int, head_size: int) -> JournalFile: ...
+
+    def remove_journal(self, table: str, number: int) -> None:
+        """Remove a journal if it exists."""
