@@ -20,7 +20,7 @@ from microos._kernel.storage.files import (
     read_small,
     wrap_os_errors,
 )
-from microos._kernel.storage.salvage import salvage_identity, salvage_log
+from microos._kernel.storage.salvage import salvage_log
 from microos.errors import RemoteProtocolError
 from microos.gossip.members import MemberFile
 from microos.raft.entry import EntryKind, RaftEntry, decode_command
@@ -41,12 +41,11 @@ _decode_array: Decoder[list[Any]] = Decoder(list[Any])
 _decode_members: Decoder[MemberFile] = Decoder(MemberFile)
 
 
-async def has_traces_of_secret(disk: Disk, identity: DirectoryIdentity | None) -> bool:
-    """Search whatever is intact of a directory, whose `identity` is None if it is damaged."""
+async def has_traces_of_secret(disk: Disk, identity: DirectoryIdentity) -> bool:
+    """Search whatever is intact of a directory."""
     if await _was_on_network(disk):
         return True
-    identity = identity or await salvage_identity(disk)
-    if identity is None or not identity.cluster:
+    if not identity.cluster:
         return False
     with wrap_os_errors("the data directory"):
         if identity.format >= _FIRST_WITH_CREDENTIAL and CREDENTIAL_FILE not in await disk.names():

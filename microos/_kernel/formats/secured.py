@@ -84,10 +84,12 @@ async def is_secured(disk: Disk) -> bool:
 
     try:
         identity = await load_identity(disk)
-        if identity is None or identity.format >= _FIRST_MARKED_FORMAT:
-            return False
     except CorruptionError:
-        identity = None  # The format is lost with it, and may be an old one.
+        from microos._kernel.storage.salvage import salvage_identity
+
+        identity = await salvage_identity(disk)
+    if identity is None or identity.format >= _FIRST_MARKED_FORMAT:
+        return False
     from microos._kernel.formats.secret_traces import has_traces_of_secret
 
     return await has_traces_of_secret(disk, identity)
