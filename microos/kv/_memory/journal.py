@@ -204,12 +204,16 @@ def has_marks(file: JournalFile, start: int, end: int) -> bool:
     )
 
 
-def require_intact(file: JournalFile, position: JournalPosition, offset: int) -> None:
-    """Raise `JournalDamagedError` if a scan that has stopped at `offset` was stopped by damage."""
+def require_intact(file: JournalFile, position: JournalPosition, scanned: Scanned) -> None:
+    """Raise `JournalDamagedError` if a scan has been stopped by damage."""
     _require_head(file, position)
-    # A record may have been completed and marked since that scan. Then another one gets further.
-    if has_marks(file, offset, position.limit) and scan(file, position, offset).offset == offset:
-        raise JournalDamagedError
+    if has_marks(file, scanned.offset, position.limit):
+        # The marks may be younger than the scan. Then another one gets further, or finds the fence
+        # that separates us from their segment.
+        again = scan(file, position, scanned.offset)
+        has_new_fence = again.stop is ScanStop.FENCE and scanned.stop is not ScanStop.FENCE
+        if again.offset == scanned.offset and not has_new_fence:
+            raise JournalDamagedError
 
 
 def _require_head(file: JournalFile, position: JournalPosition) -> None:
@@ -224,7 +228,7 @@ def retire(file: JournalFile, position: JournalPosition) -> Scanned:
     file.head[IS_RETIRED] = 1  # A writer whose mark comes too late for us checks for damage itself.
     file.extend(JOURNAL_MAX)
     scanned = scan(file, position, position.offset)
-    require_intact(file, position, scanned.offset)
+    require_intact(file, position, scanned)
     return scanned
 
 

@@ -151,7 +151,7 @@ class JournalOwner:
         try:
             self._file.size()  # A successor wouldn't find a file that has been removed.
             scanned = scan(self._file, position, position.offset)
-            require_intact(self._file, position, scanned.offset)
+            require_intact(self._file, position, scanned)
         except OSError:
             self.is_spent = True  # `end` finds out whether anything has been lost.
             return
@@ -185,7 +185,7 @@ class JournalOwner:
         scanned = scan(self._file, position, position.offset)
         if scanned.stop is not ScanStop.FENCE or scanned.offset + len(FENCE) != end:
             return None
-        require_intact(self._file, position, scanned.offset)  # The file may have been cut short.
+        require_intact(self._file, position, scanned)  # The file may have been cut short.
         self._fenced = replace(position, offset=end)
         return scanned
 

@@ -26,6 +26,7 @@ from microos.kv._memory.journal import (
     IS_DAMAGED,
     IS_RETIRED,
     MARK_SPAN,
+    READ_SIZE,
     TOUCHED_START,
     JournalDamagedError,
     JournalPosition,
@@ -57,7 +58,7 @@ SLOW_APPEND = 0.1
 STALL_BACKOFF = Backoff(2.0, 60.0)
 """How long writes go to the member after appends have failed or stalled twice in a row."""
 
-MARKS_SEARCHED = 2048
+MARKS_SEARCHED = READ_SIZE // MARK_SPAN
 """How far back a writer looks for a mark, which covers the largest record."""
 
 
@@ -84,8 +85,7 @@ class JournalView:
 
     def read(self, name: bytes) -> bytes | None:
         """Return a key's entry as the member stores it, even if it has expired."""
-        if not self._table.exists():
-            raise FileNotFoundError("the table has been withdrawn")
+        self._require_table()
         backlog, entry = self._read_table(name)
         if backlog is None or not backlog.head[touched_index(name)]:
             return entry
@@ -113,6 +113,7 @@ class JournalView:
         """
         if len(entry) > ENTRY_MAX:
             return None
+        self._require_table()
         expected = None if condition is None else condition.to_bytes(VERSION_SIZE)
         is_conditional = expected is not None or increment is not None
         tried = None
@@ -130,6 +131,10 @@ class JournalView:
             if outcome is not None:
                 return outcome
         return None
+
+    def _require_table(self) -> None:
+        if not self._table.exists():
+            raise FileNotFoundError("the table has been withdrawn")
 
     def _read_table(self, key: bytes) -> tuple[_Backlog | None, bytes | None]:
         """Return what the table lacks, and a key's value, as of the same commit."""
@@ -171,7 +176,6 @@ class JournalView:
             size = backlog.file.size()
         except FileNotFoundError:
             return None
-        # Withdrawing a table extends its journal, so this also proves that the table still counts.
         return size if position.offset <= size <= position.full_at else None
 
     def _write_record(
@@ -262,11 +266,15 @@ class _Backlog:
 
     def _scan(self, offset: int) -> Scanned:
         scanned = scan(self.file, self.position, offset)
-        if scanned.stop is not ScanStop.END_OF_FILE:
-            if scanned.stop is not ScanStop.FENCE:
-                require_intact(self.file, self.position, scanned.offset)
-            if scanned.stop.ends_segment:
-                self.has_ended = True
+        if scanned.stop is ScanStop.END_OF_FILE:
+            # A full check is too slow for every read. If records are gone, the first was near.
+            near = min(scanned.offset + READ_SIZE, self.position.limit)
+            if not (self.head[IS_DAMAGED] or has_marks(self.file, scanned.offset, near)):
+                return scanned
+        if scanned.stop is not ScanStop.FENCE:  # Marks beyond a fence are a later segment's.
+            require_intact(self.file, self.position, scanned)
+        if scanned.stop.ends_segment:
+            self.has_ended = True
         return scanned
 
     def _records_after(self, name: bytes, count: int) -> list[tuple[bytes, JournalRecord]]:
@@ -327,7 +335,7 @@ class _Backlog:
         if known == start or self.offset == start:
             return True
         # The previous writer is slow, or has been killed, or the segment has ended.
-        first = max(start // MARK_SPAN - MARKS_SEARCHED, 1)
+        first = start // MARK_SPAN - MARKS_SEARCHED
         marks = bytes(self._marks[first : start // MARK_SPAN]).rstrip(b"\0")
         known = max(known, self._marked_offset(first + (len(marks) - 1) // 2), self.offset)
         return known > start or self._scan(known).offset > start
