@@ -24,6 +24,7 @@ from microos.ring.entry import (
     NO_VERSION,
     SEPARATOR,
     as_evictable,
+    is_newer,
     is_tombstone,
     name_of,
     shift_expiry,
@@ -147,7 +148,7 @@ def newest_stamp(store: EntryStore) -> int:
 def fill(
     store: EntryStore, contents: Mapping[bytes, bytes], *, owner_now: float | None, now: float
 ) -> Iterator[None]:
-    """Copy a mirror's entries and watermarks to an empty store, yielding after each.
+    """Copy a mirror's entries and watermarks to a store that is not in use, yielding after each.
 
     Each entry gets its final form before the next one is read. Reading them all first would take
     twice the memory, and the former owner may have had none to spare.
@@ -168,6 +169,8 @@ def fill(
             entry = shift_expiry(saved, shift_ms, now_ms)
             if name.startswith(results):
                 entry = as_evictable(entry)
+            if not is_newer(entry, store.entries_by_name(slot).get(name)):
+                continue  # The journal has replaced it, so nothing should give way to it.
             # If the limit has been lowered, cached values give way. All others are kept regardless.
             if not store.has_room(slot, name, entry):
                 store.make_room(slot, name, entry)

@@ -199,7 +199,7 @@ class StoreDriver(StoreCoordinator):
         if kernel.settings.client:
             self.mirror_reader = MirrorReader(kernel, tables, self.durations)
         elif kernel.settings.data_dir is not None or kernel.runtime.is_shared:
-            self.mirror = KeyMirror(kernel, tables)
+            self.mirror = KeyMirror(kernel, tables, lambda: self.core.reserved_names(), self._wake)
 
     def _register_hooks(self) -> None:
         kernel = self._kernel
@@ -448,7 +448,7 @@ class StoreDriver(StoreCoordinator):
         self._last_handle += 1
         response = core.serve(request, sender, self.scheduler.now(), self._last_handle, timeout_ms)
         if self.mirror is not None:
-            self.mirror.publish()  # The response may reveal a change.
+            self.mirror.publish(is_for_client=True)  # The response may reveal a change.
         if response is None:
             self._responders[self._last_handle] = later
             self._alarm.moved()  # A poll sets a timer without having any effects.

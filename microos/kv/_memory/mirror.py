@@ -3,6 +3,8 @@
     store ── each turn's changes ──▶ table ◀── workers read in place (`mirror_reader.py`)
                                        └─────▶ the next process restores it (`saved_keys.py`)
 
+Workers also write in place, to the table's journal. `segments.py` decides when they may.
+
 A member that shares the ring with others has no table while it runs. If it still owns slots when it
 stops, it writes one from its frozen replicas (`sealing.py`). But a long stop may be killed before
 that, and freezing early would end a handover that could have finished. So a member that expects a
@@ -19,6 +21,8 @@ Invariants:
 - **Withdraw before acknowledging a write that the table has refused.**
 - **Sync before anyone can know, while the header says so.** A table isn't normally synced, and so
   isn't trusted after a reboot. One whose process expects to be killed is (`keep_synced`).
+- **Commit the journal's position with the changes**, because a record mustn't be applied twice.
+  A sealed or synced table has none, since a journal is never synced. Nor has a draft.
 
 A new table starts as a *draft*, which gets the store's contents in batches, and every change too.
 Its header comes last. If it replaces a bloated table, that one stays in use until then.
@@ -26,7 +30,7 @@ Its header comes last. If it replaces a bloated table, that one stays in use unt
 Threads: node only.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from math import ceil, inf
 from typing import NoReturn
@@ -45,10 +49,13 @@ from microos._kernel.storage.files import storage_error
 from microos._kernel.storage.tables import TABLE_PREFIX, TableDirectory, TableWriter
 from microos.gossip.members import MemberState
 from microos.kv._memory.handover import can_save
+from microos.kv._memory.segments import Segments
 from microos.ring.mirror import HEADER, MirrorHeader, changes_in, contents_of
 from microos.ring.replica import Replica
-from microos.ring.ring import ReplicaOwner
+from microos.ring.ring import SLOTS, ReplicaOwner
 from microos.ring.store import EntryStore
+
+OFFERS_JOURNAL = False
 
 SMALL_STORE = 256 * limits.KIB
 """A store of up to this many bytes is copied at once, so that a new node's first write is safe."""
@@ -82,15 +89,29 @@ def _prefix_of(owner: ReplicaOwner) -> str:
 
 
 class KeyMirror:
-    """Keeps a table equal to the node's store, while it is alone, frozen or expects a kill."""
+    """Keeps a table equal to the node's store, while it is alone, frozen or expects a kill.
 
-    def __init__(self, kernel: Kernel, tables: TableDirectory) -> None:
+    Args:
+        reserved_names: See `Segments`, which also explains `run_turn`.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        tables: TableDirectory,
+        reserved_names: Callable[[], frozenset[bytes]],
+        run_turn: Callable[[], None],
+    ) -> None:
         self._kernel = kernel
         self._clock = kernel.runtime.clock
         self._tables = tables
         self._replica: Replica | None = None
         self._store: EntryStore | None = None
-        """The store that should be mirrored. After a failure, it has no table for a while."""
+        """The store that should be mirrored. After a failure, it has no table for a while.
+
+        Unlike `Replica.store`, this may lack the records of an open segment.
+        """
+        self._segments = Segments(kernel, tables, reserved_names, run_turn, self._abandon_table)
         self._table: TableWriter | None = None
         self._draft: TableWriter | None = None
         self.is_shared = False
@@ -169,30 +190,58 @@ class KeyMirror:
             if member.node_id != self._kernel.node_id
         )
 
-    def publish(self) -> None:
-        """Write the store's latest changes, or else withdraw the table."""
+    def publish(self, *, is_for_client: bool = False) -> None:
+        """Write the store's latest changes, or else withdraw the table.
+
+        This may lend the store to workers, so never call it during a call into the core.
+
+        Args:
+            is_for_client: Whether the core has just served a request.
+        """
         store = self._store
         if store is None or store.unpublished is None:
             return
-        header = self._changed_header() if self.is_shared else None
-        if not store.unpublished and header is None:
+        if is_for_client and store.unpublished:
+            self._segments.want()
+        if self._segments.is_due and self._allows_writes_in_place():
+            assert self._replica is not None
+            self._segments.open(self._replica)
+
+        metadata = self._segments.uncommitted()
+        if self.is_shared and (header := self._changed_header()):
+            metadata[HEADER] = header
+        if not store.unpublished and not metadata:
             return
         changes = changes_in(store)
         try:
             if self._draft is not None:
                 self._draft.write(changes)
             if self._table is not None:
-                self._table.write(changes if header is None else changes | {HEADER: header})
+                self._table.write(changes | metadata)
             if self._synced is not None:
                 self._synced.sync()
         except OSError as error:
             self._fail(error)
             return
         store.unpublished.clear()
+        self._segments.committed()
 
         self._write_count += 1
         if self._write_count % CHECK_AFTER_WRITES == 0:
             self._check_table()
+
+    def _allows_writes_in_place(self) -> bool:
+        replica = self._replica
+        assert replica is not None
+        is_synced = self._wants_sync or self._synced is self._table
+        if self._draft is not None or self.is_shared or is_synced or not OFFERS_JOURNAL:
+            return False
+        return not replica.is_frozen and replica.loaded is None and len(replica.synced) == SLOTS
+
+    def _end_writes_in_place(self) -> None:
+        """Move all records into the table, once `_allows_writes_in_place` has become false."""
+        self._segments.end()
+        self.publish()
 
     def _changed_header(self) -> bytes | None:
         """Return a new header if the replicas have changed in a way that no entry shows."""
@@ -232,6 +281,7 @@ class KeyMirror:
         self._wants_sync = is_wanted
         if self._replica is not None:
             self.follow(self._replica)
+        self._end_writes_in_place()
         self._has_work.set()
 
     async def _update_syncing(self) -> None:
@@ -260,7 +310,7 @@ class KeyMirror:
             deadline: When to give up on a store that has yet to be copied.
         """
         self.follow(replica)
-        self.publish()
+        self._end_writes_in_place()
         if not await self._is_table_intact():  # This is the last chance to repair it from memory.
             self._begin_draft()
         with self._clock.timeout_at(deadline):
@@ -305,6 +355,7 @@ class KeyMirror:
         store = self._store
         if store is None or self._draft is not None:
             return
+        self._segments.end()  # The copy has to include the journal's records.
         self._retry_at = inf
         self._table_count += 1
         name = f"{_prefix_of(self._kernel.ring.owner)}-{self._table_count:016x}"
@@ -338,6 +389,7 @@ class KeyMirror:
 
         self._remove(self._table)
         self._table = self._draft
+        self._segments.use_table(self._table.name)
         self._described = None
         self._draft = None
         # Workers mark the keys that they read in the table, so that eviction can spare those.
@@ -386,6 +438,7 @@ class KeyMirror:
         )
 
     def _withdraw(self) -> None:
+        self._segments.use_table(None)
         self._remove(self._table)
         self._table = None
         self._remove(self._draft)
@@ -411,6 +464,21 @@ class KeyMirror:
         table.disown()
         self._withdrawn.append(table)
         self._has_work.set()
+
+    def _abandon_table(self, error: OSError) -> NoReturn:
+        """Stop without saving anything, because the store may lack writes made in place.
+
+        Serving on would bring back the values that those have replaced. The next process finds no
+        keys, and reports their loss.
+        """
+        assert self._replica is not None
+        self._replica.is_frozen = True
+        self._is_closed = True
+        if self._table is not None:  # The loan never ends, so each use of the store leads here.
+            self._table.disown()
+        self._withdraw()
+        self._store = None
+        self._stop_node(error)
 
     def _stop_node(self, error: OSError) -> NoReturn:
         """Give up, because workers would go on reading a table that we can't keep up to date."""
@@ -456,9 +524,10 @@ class KeyMirror:
 
     def _reserved_space(self) -> int:
         assert self._replica is not None
+        assert self._store is not None
         # Only a large table has to leave space for durable data. Dropping a small one would risk
         # its keys and free little, and a stopping node needs no more space.
-        is_large = self._replica.store.size > LARGE_STORE
+        is_large = self._replica.loaded is None and self._store.size > LARGE_STORE
         return RESERVED_SPACE if is_large and not self._replica.is_frozen else 0
 
     def _space_for_retry(self) -> int:
@@ -470,7 +539,7 @@ class KeyMirror:
         """Leave the table to the next process. Whatever it lacks must never be acknowledged."""
         if self._replica is not None and self._store is not None:
             self._replica.is_frozen = True
-            self.publish()
+            self._end_writes_in_place()
         if self._table is not None and not self._is_closed:
             # An exception or an abort has skipped `seal`. The table has every write all the same,
             # but unless it says so, a reboot before the next start would cost the keys.

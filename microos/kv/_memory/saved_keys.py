@@ -7,6 +7,9 @@ The ring names its owner by boot ID, and so does a mirror. One from any earlier 
 never used, even if it comes back with a copy of the directory. Whether the replicas are recent
 enough depends on which other owners return, so the leader decides that (`ring/restoration.py`).
 
+A killed process may have left a segment of the journal open (`journal.py`), and workers go on
+writing to it. We end it before we load anything, and take its records along.
+
 While the member is loading, it announces that, so that the leader doesn't give the slots up and
 operations wait instead of failing. If anything is missing or damaged, it withdraws the
 announcement, and joins the ring empty, as it does after any crash.
@@ -41,6 +44,7 @@ from microos._kernel.storage.tables import TABLE_PREFIX
 from microos.errors import NoQuorumError, RemoteProtocolError
 from microos.kv._memory.driver import StoreDriver
 from microos.kv._memory.handover import count_application_keys
+from microos.kv._memory.journal import recover
 from microos.kv._memory.mirror import LARGE_STORE, tables_of
 from microos.raft.entry import InitialCluster
 from microos.ring.mirror import (
@@ -240,13 +244,16 @@ class SavedKeys:
     async def _read(self, owner: ReplicaOwner) -> LoadedReplicas:
         store = EntryStore(self._kernel.settings.kv.memory)
         try:
-            header, contents = await self._open_mirror(owner)
+            name, header, contents = await self._open_mirror(owner)
             self._require_same_timeline(owner, header.replicas)
+            # Workers may have been writing in place until now.
+            newer = await self._kernel.runtime.work(partial(recover, self._tables, name, contents))
             skew = 0.0 if header.replicas is None else await self._voters_skew()
             # Read in this thread. glibc gives each thread its own heap, so the memory of a value
             # that another had allocated wouldn't be reused when we overwrite the key.
             now = self._clock.now()
             owner_now = self._time_on(header, skew)
+            await self._run_steps(fill(store, newer, owner_now=owner_now, now=now))
             await self._run_steps(fill(store, contents, owner_now=owner_now, now=now))
         except (OSError, RemoteProtocolError) as error:
             if isinstance(error, OSError) and error.errno in ACCESS_ERRORS:
@@ -259,8 +266,10 @@ class SavedKeys:
             return LoadedReplicas(store, header.replicas)
         raise UnusableMirrorError("the keys don't fit into memory", MEMORY_ADVICE)
 
-    async def _open_mirror(self, owner: ReplicaOwner) -> tuple[MirrorHeader, Mapping[bytes, bytes]]:
-        """Load the former owner's table, or raise if it may lack any of that owner's writes."""
+    async def _open_mirror(
+        self, owner: ReplicaOwner
+    ) -> tuple[str, MirrorHeader, Mapping[bytes, bytes]]:
+        """Return the former owner's table and its name, or raise if it may lack any write."""
         names = tables_of(owner, self._tables)
         if not names:
             raise UnusableMirrorError("the file is from another run than the last one")
@@ -278,7 +287,7 @@ class SavedKeys:
                 "the file wasn't closed, and may have missed writes, because it is a copy, or "
                 "there may have been a reboot or a remount"
             )
-        return header, contents
+        return names[0], header, contents
 
     async def _voters_skew(self) -> float:
         """Return by how many seconds the voters' wall clocks may be ahead of this node's."""
