@@ -497,14 +497,10 @@ class Bucket[T](Handle):
         """
         ttl_ms = ttl_to_ms(validate_ttl(ttl) or self._ttl)
         condition = condition_of(if_absent, if_version)
-        data = self._encode_value(key, value)
-        try:
-            with self._turn(self._kind("puts"), timeout) as turn:
-                return await turn.write(
-                    len(data), self._put, key, data, ttl_ms, condition, version, consistency
-                )
-        finally:
-            del data  # A rejection's traceback leads here.
+        # A rejection's traceback leads here, so the encoded value mustn't get a name.
+        return await self._put(
+            key, self._encode_value(key, value), ttl_ms, condition, version, consistency, timeout
+        )
 
     @in_caller
     async def put_many[K: str | bytes](
@@ -605,22 +601,15 @@ class Bucket[T](Handle):
                 of memory and can't store its tombstone.
         """
         condition = condition_of(if_absent=False, if_version=if_version)
-        # A conditional delete is how a claim is released, and refusing that would block others.
-        kind = self._kind("deletes") if condition is None else None
-
-        def send(wait: float) -> Awaitable[Version]:
-            return self._put(
-                key,
-                value=None,
-                ttl_ms=0,
-                condition=condition,
-                version=None,
-                consistency=consistency,
-                wait=wait,
-            )
-
-        with self._turn(kind, timeout) as turn:
-            return await turn.write(0, send)
+        return await self._put(
+            key,
+            value=None,
+            ttl_ms=0,
+            condition=condition,
+            version=None,
+            consistency=consistency,
+            timeout=timeout,
+        )
 
     @in_caller
     async def delete_many[K: str | bytes](
@@ -752,13 +741,22 @@ class Bucket[T](Handle):
             turn.set_size(len(data))
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=data)
 
+        await self._replace(encoded_key, apply_change, turn, executor)
+        # Each conflict leads to another attempt, so the last one is the one that was stored.
+        return attempted_values[-1]
+
+    async def _replace(
+        self, key: bytes, change: Callable[[bytes | None], bytes], turn: Turn, run: Executor
+    ) -> None:
+        """Atomically replace an entry with `change(entry)`, in place or else in its turn."""
+        if await self._replace_in_place(key, change, turn, run):
+            return
+
         def send(wait: float) -> Awaitable[object]:
-            return in_node(self._read_modify_write(encoded_key, apply_change, wait, executor))
+            return in_node(self._read_modify_write(key, change, wait, run))
 
         with turn:
             await turn.write(None, send)
-        # Each conflict leads to another attempt, so the last one is the one that was stored.
-        return attempted_values[-1]
 
     @in_caller
     async def incr(
@@ -793,14 +791,13 @@ class Bucket[T](Handle):
             (1, 11)
         """
         if self._can_increment(amount):
-            new_ttl = validate_ttl(ttl)
-
-            def send(wait: float) -> Awaitable[int]:
-                return in_node(self._increment(key, encode_key(key), amount, new_ttl, wait))
-
+            arguments = key, encode_key(key), amount, validate_ttl(ttl)
             try:
+                in_place = self._increment_in_place(*arguments, self._resolve_timeout(timeout))
+                if in_place is not None:
+                    return await in_place
                 with self._turn(self._kind("increments"), timeout) as turn:
-                    return await turn.write(0, send)
+                    return await turn.write(0, self._send_increment, *arguments)
             except RejectedError as error:
                 # The storage takes an integer with a secret marker for another type. Nothing was
                 # added, so an update decides. The subclasses are about rights and limits.
@@ -810,6 +807,11 @@ class Bucket[T](Handle):
         executor = run_inline if self._codec.is_primitive else caller_executor()
         turn = self._turn(self._kind("updates"), timeout)
         return await self._update(key, lambda count: count + amount, 0, ttl, turn, executor)
+
+    def _send_increment(
+        self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
+    ) -> Awaitable[int]:
+        return in_node(self._increment(key, encoded_key, amount, ttl, wait))
 
     @in_caller
     async def expire(self, key: str | bytes, ttl: float, *, timeout: float | None = None) -> bool:
@@ -838,13 +840,9 @@ class Bucket[T](Handle):
             return pack_entry(NO_VERSION, expiry=ttl_ms, flags=0, value=value_of(entry))
 
         encoded_key = encode_key(key)
-
-        def send(wait: float) -> Awaitable[object]:
-            return in_node(self._read_modify_write(encoded_key, with_ttl, wait, run_inline))
-
+        turn = self._turn(self._kind("updates"), timeout)
         try:
-            with self._turn(self._kind("updates"), timeout) as turn:
-                await turn.write(None, send)
+            await self._replace(encoded_key, with_ttl, turn, run_inline)
         except _KeyAbsentError:
             return False
         return True
@@ -857,7 +855,7 @@ class Bucket[T](Handle):
         condition: Version | None,
         version: Version | int | None,
         consistency: ConsistencyLevel | None,
-        wait: float,
+        timeout: float | None,
     ) -> Awaitable[Version]:
         """Validate the arguments that `put` and `delete` share, and return the write to await.
 
@@ -879,17 +877,78 @@ class Bucket[T](Handle):
                 "conditional writes require a quorum; omit the consistency argument"
             )
 
-        return in_node(
-            self._write(
-                encoded_key,
-                value,
-                ttl_ms,
-                condition=condition,
-                version=retried_version,
-                consistency_one=consistency_one,
-                wait=wait,
+        if retried_version is None:
+            wait = self._resolve_timeout(timeout)
+            in_place = self._write_in_place(
+                encoded_key, value, ttl_ms, condition, consistency_one, wait
             )
+            if in_place is not None:
+                return in_place
+
+        if value is not None:
+            kind = self._kind("puts")
+        else:
+            # A conditional delete is how a claim is released, and refusing that would block others.
+            kind = self._kind("deletes") if condition is None else None
+        turn = self._turn(kind, timeout)
+        return self._write_in_turn(
+            turn, encoded_key, value, ttl_ms, condition, retried_version, consistency_one
         )
+
+    async def _write_in_turn(
+        self,
+        turn: Turn,
+        key: bytes,
+        value: bytes | None,
+        ttl_ms: int,
+        condition: Version | None,
+        version: Version | None,
+        consistency_one: bool,
+    ) -> Version:
+        def send(wait: float) -> Awaitable[Version]:
+            return in_node(
+                self._write(
+                    key,
+                    value,
+                    ttl_ms,
+                    condition=condition,
+                    version=version,
+                    consistency_one=consistency_one,
+                    wait=wait,
+                )
+            )
+
+        try:
+            with turn:
+                return await turn.write(len(value or b""), send)
+        finally:
+            value = None  # A rejection's traceback leads here.
+
+    # Hooks for a write that needs no request, and so no turn. Each may decline, without any effect.
+
+    def _write_in_place(
+        self,
+        key: bytes,
+        value: bytes | None,
+        ttl_ms: int,
+        condition: Version | None,
+        consistency_one: bool,
+        wait: float,
+    ) -> Awaitable[Version] | None:
+        """Do what `_write` does at once and return its result to await, or else return None."""
+        return None
+
+    def _increment_in_place(
+        self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
+    ) -> Awaitable[int] | None:
+        """Do what `_increment` does at once and return its result to await, or else return None."""
+        return None
+
+    async def _replace_in_place(
+        self, key: bytes, change: Callable[[bytes | None], bytes], turn: Turn, run: Executor
+    ) -> bool:
+        """Do what `_read_modify_write` does, or deduct the time spent and return False."""
+        return False
 
     # Storage hooks for subclasses. Entries are in wire format, so they carry their remaining TTL.
 

@@ -335,7 +335,7 @@ class _Batcher[S]:
                 # nothing was written. There must be no `await` between this check and `is_applied`,
                 # which makes a caller that gives up later raise `UncertainError` instead.
                 if update.is_abandoned or now() >= update.deadline:
-                    update.error = _not_written_error(update.timeout)
+                    update.error = not_written_error(update.timeout)
                 else:
                     after = changed
                     update.is_applied = True
@@ -486,10 +486,10 @@ def _deadline_error[S](update: _PendingUpdate[S]) -> Exception:
             f"the update was sent but not acknowledged within {update.timeout:g} s; read the value "
             "to check whether the update was applied"
         )
-    return _not_written_error(update.timeout)
+    return not_written_error(update.timeout)
 
 
-def _not_written_error(timeout: float) -> UnavailableError:
+def not_written_error(timeout: float) -> UnavailableError:
     return UnavailableError(
         f"the update timed out after {timeout:g} s waiting for earlier updates, the replicas or "
         "its own function; nothing was written, so it is safe to retry"

@@ -546,6 +546,14 @@ class Turn:
         await self._wait_in_lane()
         return self._start()
 
+    def deduct(self, seconds: float) -> None:
+        """Shorten the timeout by the time that the write has spent before entering the queue."""
+        self.timeout -= seconds
+        if self.own_timeout is None:
+            self.default_timeout = self.timeout
+        else:
+            self.own_timeout = self.timeout
+
     def set_size(self, size: int) -> None:
         """Report the size of an admitted write that is now being sent."""
         queue = self._queue

@@ -3,14 +3,25 @@
 Threads: any. Operations start in their caller's thread, and a bucket's attributes never change.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import copy_context
 from functools import partial
 from typing import Any, cast
 
 from microos._base import limits
 from microos._base.security.authorizer import Authorizer
 from microos._base.types import Version
-from microos._kernel.execution.handle import Executor, checkpoint, in_caller, in_node, run_inline
+from microos._kernel.execution.handle import (
+    Executor,
+    checkpoint,
+    current_front_end,
+    in_caller,
+    in_node,
+    run_inline,
+)
+from microos._kernel.execution.portal.threads import may_operate
+from microos._kernel.writes.combiner import not_written_error
+from microos._kernel.writes.queue import Turn
 from microos.errors import ConflictError, MicroosError, RejectedError, UncertainError
 from microos.kv._bucket import Bucket, BucketOptions, is_guarded, is_visible, require_access
 from microos.kv._bulk import BulkWrite, batches, bulk_operation_of
@@ -18,10 +29,22 @@ from microos.kv._caching.near_cache import NearCache
 from microos.kv._durable.state_machine import DurableNames
 from microos.kv._memory.coordinator import BeginOperation, StoreCoordinator
 from microos.kv._memory.driver import StoreDriver
-from microos.kv._memory.update import RingUpdateTarget
+from microos.kv._memory.journal_view import ENTRY_MAX
+from microos.kv._memory.mirror_reader import MirrorReader
+from microos.kv._memory.update import RingUpdateTarget, write_of_update
 from microos.kv._move_fence import MoveFences
+from microos.ring.change import Outcome, build_entry, conditional_entry
 from microos.ring.core import StoreCore
-from microos.ring.entry import CELERY_RESULTS, EVICTABLE, HEADER_SIZE, SEPARATOR, name_of, ttl_to_ms
+from microos.ring.entry import (
+    CELERY_RESULTS,
+    EVICTABLE,
+    HEADER_SIZE,
+    LEVEL_ONE,
+    NO_VERSION,
+    SEPARATOR,
+    name_of,
+    ttl_to_ms,
+)
 from microos.ring.get import UNDECIDED
 from microos.ring.increment import NOT_AN_INTEGER, OVERFLOW, CounterValue
 from microos.ring.messages import Increment
@@ -363,6 +386,10 @@ class RingBucket[T](Bucket[T]):
         needs_loop = run is not run_inline
         try:
             await driver.run_on_path(update_on_path, needs_loop=needs_loop)
+        except Exception as error:
+            if not isinstance(error, MicroosError):  # It tells of what `change` has found.
+                await self._confirm(key, deadline, has_written=False)
+            raise
         finally:
             self._invalidate((key,))  # Even a failed or cancelled update may have taken effect.
         await self._confirm(key, deadline, has_written=True)
@@ -377,11 +404,7 @@ class RingBucket[T](Bucket[T]):
 
         slot = slot_of(self._seed, encoded_key)
         name = self._prefix + encoded_key
-        # An explicit TTL replaces the counter's. The bucket's default only applies if it has none.
-        ttl_ms = ttl_to_ms(ttl or self._ttl)
-        increment = Increment(
-            amount, ttl_ms, keeps_expiry=ttl is None, is_evictable=self._flags == EVICTABLE
-        )
+        increment = self._increment_of(amount, ttl)
         deadline = self._driver.deadline_after(wait)
 
         def begin(core: StoreCore, now: float) -> int:
@@ -391,24 +414,176 @@ class RingBucket[T](Bucket[T]):
             counter = await self._driver.run_on_path(
                 StoreCoordinator.run, f"incr {self.name}", begin, deadline
             )
-        except RejectedError as error:
-            if error.reason == OVERFLOW:
-                # `update` also raises `TypeError` for a sum that can't be encoded.
-                raise TypeError(f"bucket {self.name!r}, key {key!r}: {error}") from None
-            if error.reason == NOT_AN_INTEGER:
-                raise RejectedError(f"bucket {self.name!r}, key {key!r}: {error}") from None
-            raise
-        except UncertainError as error:
-            raise UncertainError(
-                f"bucket {self.name!r}, key {key!r}: the increment was sent but not confirmed, so "
-                "it may or may not have been applied; a retry may count it twice",
-                reason=error.reason,
-            ) from error
+        except (RejectedError, UncertainError) as error:
+            explained = self._increment_error(key, error)
+            try:
+                raise explained from explained.__cause__
+            finally:
+                del explained  # Its traceback leads back to this frame.
         finally:
             self._invalidate((encoded_key,))
         await self._confirm(encoded_key, deadline, has_written=True)
         assert isinstance(counter, CounterValue)
         return counter.value
+
+    def _increment_of(self, amount: int, ttl: float | None) -> Increment:
+        # An explicit TTL replaces the counter's. The bucket's default only applies if it has none.
+        ttl_ms = ttl_to_ms(ttl or self._ttl)
+        return Increment(
+            amount, ttl_ms, keeps_expiry=ttl is None, is_evictable=self._flags == EVICTABLE
+        )
+
+    def _increment_error(self, key: str | bytes, error: MicroosError) -> Exception:
+        """Return what `incr` raises for an error of the store, which may be that error."""
+        where = f"bucket {self.name!r}, key {key!r}"
+        if isinstance(error, UncertainError):
+            uncertain = UncertainError(
+                f"{where}: the increment was sent but not confirmed, so it may or may not have "
+                "been applied; a retry may count it twice",
+                reason=error.reason,
+            )
+            uncertain.__cause__ = error
+            return uncertain
+        if error.reason == OVERFLOW:
+            # `update` also raises `TypeError` for a sum that can't be encoded.
+            return TypeError(f"{where}: {error}")
+        if error.reason == NOT_AN_INTEGER:
+            return RejectedError(f"{where}: {error}")
+        return error
+
+    # Writes in place. They make the same checks as a request, before and after.
+
+    def _mirror_for_writes(self) -> MirrorReader | None:
+        """Return the member's table if a write in place is worth trying, and is authorized."""
+        mirror = self._driver.mirror_reader
+        # A thread that mustn't write gets the right error from the request that it tries instead.
+        if mirror is None or not mirror.is_available() or not may_operate():
+            return None
+        self._check("kv.write")
+        return mirror
+
+    def _write_in_place(
+        self,
+        key: bytes,
+        value: bytes | None,
+        ttl_ms: int,
+        condition: Version | None,
+        consistency_one: bool,
+        wait: float,
+    ) -> Awaitable[Version] | None:
+        mirror = self._mirror_for_writes()
+        if mirror is None or (value is not None and len(value) > ENTRY_MAX):
+            return None
+        if condition is None:
+            flags = self._flags | LEVEL_ONE if consistency_one else self._flags
+            entry = build_entry(NO_VERSION, value, ttl_ms, flags)
+        else:
+            entry = conditional_entry(value, ttl_ms, self._flags, keeps_expiry=False)
+        span_name = f"delete {self.name}" if value is None else f"put {self.name}"
+        outcome = self._append(mirror, span_name, key, entry, condition, None)
+        return None if outcome is None else self._conclude(key, outcome, consistency_one, wait)
+
+    def _increment_in_place(
+        self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
+    ) -> Awaitable[int] | None:
+        mirror = self._mirror_for_writes()
+        if mirror is None:
+            return None
+        self._check("kv.read")
+        increment = self._increment_of(amount, ttl)
+        outcome = self._append(mirror, f"incr {self.name}", encoded_key, b"", None, increment)
+        if outcome is None:
+            return None
+        if isinstance(outcome, CounterValue):
+            return self._conclude(encoded_key, outcome.value, False, wait)
+        assert isinstance(outcome, MicroosError)
+        return self._conclude(encoded_key, self._increment_error(key, outcome), False, wait)
+
+    async def _replace_in_place(
+        self, key: bytes, change: Callable[[bytes | None], bytes], turn: Turn, run: Executor
+    ) -> bool:
+        """Make one attempt. After a conflict, the key's coordinator gives each update its turn."""
+        mirror = self._mirror_for_writes()
+        name = self._prefix + key
+        if mirror is None or not mirror.accepts(self._prefix, name):
+            return False
+        front_end = current_front_end.get()
+        is_inline = run is run_inline
+        if not (
+            is_inline or (front_end and (front_end.is_blocking or front_end.owns_running_loop()))
+        ):
+            return False  # The function belongs to another event loop.
+        self._check("kv.read")
+
+        # Yield first, so that no other task of this loop comes between the read and the write.
+        if front_end is None or not front_end.is_blocking:
+            await checkpoint()
+        span_name = f"update {self.name}"
+        started_at = self._clock.now()
+        deadline = started_at + turn.timeout
+        entries = mirror.read(span_name, (name,))
+        if entries is None or len(entries[0] or b"") > ENTRY_MAX:
+            return False
+
+        compute = partial(copy_context().run, change, entries[0])
+        try:
+            after = compute() if is_inline else front_end.call_function(compute, turn.timeout)
+        except Exception:
+            await self._confirm(key, deadline, has_written=False)
+            raise
+        if after is None or self._clock.now() >= deadline:
+            raise not_written_error(turn.timeout)
+
+        value, ttl_ms, condition, keeps_expiry = write_of_update(entries[0], after)
+        entry = conditional_entry(value, ttl_ms, self._flags, keeps_expiry=keeps_expiry)
+        outcome = None
+        if self._mirror_for_writes():  # The caller's rights or time may have run out since.
+            outcome = self._append(mirror, span_name, key, entry, condition, None)
+        if outcome is None or isinstance(outcome, ConflictError):
+            turn.deduct(self._clock.now() - started_at)
+            return False
+        if isinstance(outcome, MicroosError):
+            raise outcome
+        await self._confirm(key, deadline, has_written=True)
+        return True
+
+    def _append(
+        self,
+        mirror: MirrorReader,
+        span_name: str,
+        key: bytes,
+        entry: bytes,
+        condition: Version | None,
+        increment: Increment | None,
+    ) -> Outcome | None:
+        prefix = self._prefix
+        try:
+            return mirror.write(span_name, prefix, prefix + key, entry, condition, increment)
+        finally:
+            if self._cache.is_enabled:
+                self._invalidate((key,))  # Even an interrupted write may have taken effect.
+
+    async def _conclude(
+        self, key: bytes, outcome: object, consistency_one: bool, wait: float
+    ) -> Any:
+        """Return the outcome of a write in place, or raise it."""
+        # An event loop only yields now that the encoded value is gone. Before the write, a burst
+        # would pile up its copies outside the bounds of the write queue.
+        front_end = current_front_end.get()
+        if front_end is None or not front_end.is_blocking:
+            await checkpoint()
+
+        if isinstance(outcome, Exception):
+            try:
+                if isinstance(outcome, ConflictError):  # It tells of the key's state.
+                    await self._confirm(key, self._clock.now() + wait, has_written=False)
+                raise outcome
+            finally:
+                del outcome  # Its traceback leads back to this frame.
+        if self._must_look() or self._is_affected_by_move():  # This only saves time.
+            deadline = self._clock.now() + wait
+            await self._confirm(key, deadline, has_written=True, consistency_one=consistency_one)
+        return outcome
 
     async def _scan_page(self, prefix: bytes, after: bytes, wait: float) -> ScanPage:
         """Threads: node only."""

@@ -1,10 +1,10 @@
-"""Reads keys in place, from the table of the cluster's only member (`mirror.py`).
+"""Reads and writes keys in place, from the table of the cluster's only member (`mirror.py`).
 
-A table that exists has every change that anyone knows of, so reading it is linearizable. That
-stays true while its writer is paused or dead, because nobody else can write until it is removed.
-In any doubt, the caller asks the owner as usual.
+A table that exists has, with its journal (`journal.py`), every change that anyone knows of, so
+using them is linearizable. That stays true while the member is paused or dead, because no other one
+can write until they are removed. In any doubt, the caller asks the owner as usual.
 
-Threads: any. The open table is replaced in one step, and each read checks that it is still valid.
+Threads: any. The open table is replaced in one step, and each use checks that it is still valid.
 """
 
 from collections.abc import Sequence
@@ -15,10 +15,15 @@ from typing import NamedTuple
 from microos._base.telemetry.durations import SpanDurations
 from microos._base.telemetry.metric import Counter
 from microos._base.timing.clock import next_second
+from microos._base.types import Version
 from microos._kernel.kernel import Kernel
 from microos._kernel.storage.tables import TableDirectory, TableReader
+from microos.errors import MicroosError
+from microos.kv._memory.journal_view import JournalView
 from microos.kv._memory.mirror import CHECK_INTERVAL, tables_of
+from microos.ring.change import Outcome
 from microos.ring.entry import expiry_of, is_evictable, to_wire
+from microos.ring.messages import Increment
 from microos.ring.mirror import HEADER, decode_header
 from microos.ring.ring import ReplicaOwner
 
@@ -29,12 +34,13 @@ OPEN_INTERVAL = 0.25
 class _OpenMirror(NamedTuple):
     owner: ReplicaOwner
     table: TableReader
+    view: JournalView
     clock_offset: float
     """What to add to `Clock.timer` to get the time on the owner's clock."""
 
 
 class MirrorReader:
-    """Serves a client's reads without a request."""
+    """Serves a client's reads and writes without a request."""
 
     def __init__(self, kernel: Kernel, tables: TableDirectory, durations: SpanDurations) -> None:
         self._kernel = kernel
@@ -47,6 +53,13 @@ class MirrorReader:
             "Keys that this process has read from its member's file, without a request.",
             registry=kernel.telemetry.metrics,
         ).labels()
+        self._writes = Counter(
+            "microos_kv_writes_in_place",
+            "Keys that this process has written to its member's journal, without a request.",
+            registry=kernel.telemetry.metrics,
+        ).labels()
+        self.stamp = 0
+        """A timestamp that none of this node's writes in place exceeds."""
         self._owner: ReplicaOwner | None = None
         """The ring's owner, if it has only one and this node is running."""
         self._mirror: _OpenMirror | None = None
@@ -56,7 +69,7 @@ class MirrorReader:
         kernel.tasks.on_start(self._run)
 
     def is_available(self) -> bool:
-        """Return whether `read` is worth trying, and open the table if necessary."""
+        """Return whether `read` or `write` is worth trying, and open the table if necessary."""
         if self._mirror is not None:
             return True
         owner = self._owner
@@ -71,29 +84,30 @@ class MirrorReader:
         if not names:
             return None
         table = self._tables.open(names[0])
-        encoded_header = table.get(HEADER)
+        _, encoded_header = table.read(HEADER)
         if encoded_header is None:
             return None  # It is still a draft.
         header = decode_header(encoded_header)
         if header.is_sealed or header.replicas is not None:
             return None  # Its writer needn't be alone, and won't withdraw it before others write.
-        return _OpenMirror(owner, table, header.now - header.timer)
+        view = JournalView(self._tables, names[0], table, self._timer)
+        return _OpenMirror(owner, table, view, header.now - header.timer)
 
     def read(self, span_name: str, names: Sequence[bytes]) -> list[bytes | None] | None:
         """Return the keys' entries in wire format, or None if the owner has to be asked."""
         mirror = self._mirror
         if mirror is None:
             return None
-        owner, table, clock_offset = mirror
+        owner, table, view, clock_offset = mirror
         span = self._recorder.span("store", span_name, durations=self._durations)
-        if owner != self._owner or not table.exists():
+        if owner != self._owner:
             self._mirror = None
             return None
 
         entries = []
         for name in names:
             try:
-                entry = table.get(name)
+                entry = view.read(name)
             except OSError:
                 self._mirror = None
                 return None
@@ -110,6 +124,51 @@ class MirrorReader:
         self._reads.inc(len(names))
         span.end()  # A span that never ends isn't recorded.
         return entries
+
+    def accepts(self, bucket: bytes, name: bytes) -> bool:
+        """Return whether `write` is likely to take a small entry for this key."""
+        mirror = self._mirror
+        try:
+            return mirror is not None and mirror.view.accepts(bucket, name)
+        except OSError:
+            self._mirror = None
+            return False
+
+    def write(
+        self,
+        span_name: str,
+        bucket: bytes,
+        name: bytes,
+        entry: bytes,
+        condition: Version | None,
+        increment: Increment | None,
+    ) -> Outcome | None:
+        """Return the outcome of `JournalView.write`, or None if the owner has to be asked."""
+        mirror = self._mirror
+        if mirror is None:
+            return None
+        owner, _, view, clock_offset = mirror
+        if owner != self._owner:
+            self._mirror = None
+            return None
+
+        span = self._recorder.span("store", span_name, durations=self._durations)
+        now_ms = int((self._timer() + clock_offset) * 1000.0)
+        try:
+            outcome = view.write(bucket, name, entry, condition, increment, now_ms)
+        except OSError:
+            self._mirror = None
+            return None
+        finally:
+            if view.stamp > self.stamp:  # Without a call in between, no other thread can run.
+                self.stamp = view.stamp
+
+        if isinstance(outcome, MicroosError):
+            span.end(outcome)
+        elif outcome is not None:
+            self._writes.inc()
+            span.end()
+        return outcome
 
     def _ring_changed(self) -> None:
         """Threads: node only."""

@@ -20,6 +20,22 @@ from microos.ring.core import StoreCore
 from microos.ring.entry import expiry_of, is_tombstone, value_of, version_to_int, visible_version_of
 
 
+def write_of_update(before: bytes | None, after: bytes) -> tuple[bytes | None, int, Version, bool]:
+    """Return the conditional write that replaces the entry `before` with `after`.
+
+    Returns:
+        The value or None to delete the key, the TTL in ms, the version that the key must still
+        have, and whether to keep its expiry instead of using that TTL.
+    """
+    value = None if is_tombstone(after) else value_of(after)
+    ttl_ms = expiry_of(after)
+    if before is None or is_tombstone(before):
+        return value, ttl_ms, Version(0), False  # The key must still be absent.
+    # Rewriting an unchanged TTL would extend it by the time that the update took.
+    keeps_expiry = value is not None and ttl_ms == expiry_of(before)
+    return value, ttl_ms, version_to_int(visible_version_of(before)), keeps_expiry
+
+
 class RingUpdateTarget(msgspec.Struct, frozen=True):
     """Adapts one key to the `UpdateCombiner`, with its entry as state."""
 
@@ -41,15 +57,7 @@ class RingUpdateTarget(msgspec.Struct, frozen=True):
     async def write(self, before: bytes | None, after: bytes | None, deadline: float) -> None:
         """Store the entry `after`, unless the key has changed since `before` was read."""
         assert after is not None
-        value = None if is_tombstone(after) else value_of(after)
-        ttl_ms = expiry_of(after)
-        if before is None or is_tombstone(before):
-            condition = Version(0)  # The key must still be absent.
-            keeps_expiry = False
-        else:
-            condition = version_to_int(visible_version_of(before))
-            # Rewriting an unchanged TTL would extend it by the time that the update took.
-            keeps_expiry = value is not None and ttl_ms == expiry_of(before)
+        value, ttl_ms, condition, keeps_expiry = write_of_update(before, after)
 
         def begin(core: StoreCore, now: float) -> int:
             return core.write_if(

@@ -257,6 +257,14 @@ class AsyncioFrontEnd(FrontEnd):
 
         return await self.adapt(run)()
 
+    def call_function[R](self, function: Callable[[], R], timeout: float) -> R:
+        try:
+            return function()
+        except Exception:
+            raise
+        except BaseException as error:
+            raise callback_failure(self.loop, error) from error
+
     def discard(self, error: BaseException) -> None:
         """Threads: node only."""
         # The detour through the node's loop gives the caller time to let go of the error.

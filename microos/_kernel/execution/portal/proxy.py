@@ -136,6 +136,12 @@ class FrontEnd(Adapter, Protocol):
     def run_now(self, function: Callable[[], Any]) -> Any:
         """Run a function in the node's thread, and wait for its result."""
 
+    def call_function[R](self, function: Callable[[], R], timeout: float) -> R | None:
+        """Like `run_function`, but for a caller in the application's own thread or event loop.
+
+        Returns None if a thread has waited for `timeout` seconds. A loop can't stop waiting.
+        """
+
     def callback(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         async def call(*arguments: Any) -> Any:
             return await function(*arguments)

@@ -171,6 +171,14 @@ def is_thread_abandoned() -> bool:
     return job is not None and job.is_abandoned
 
 
+def may_operate() -> bool:
+    """Return False if the blocking API must refuse this thread's operation. Threads: any."""
+    front_end = current_front_end.get()
+    if front_end is None or not front_end.is_blocking:
+        return True
+    return not (is_thread_abandoned() or trio.lowlevel.in_trio_run())
+
+
 def after_abandoned(function: Callable[[], None]) -> None:
     """Call `function` once this task's abandoned thread finishes, or now if there is none.
 
@@ -303,7 +311,7 @@ class BlockingFrontEnd(FrontEnd):
         return self._run(coroutine, _NO_TIMEOUT)
 
     async def checkpoint(self) -> None:
-        if is_thread_abandoned() or trio.lowlevel.in_trio_run():
+        if not may_operate():
             await self.submit(run_inline(do_nothing))  # This raises the right error for both.
 
     def run_now(self, function: Callable[[], Any]) -> Any:
@@ -386,6 +394,18 @@ class BlockingFrontEnd(FrontEnd):
     async def run_function(self, function: Callable[[], Any]) -> Any:
         """Threads: node only."""
         return await run_in_thread(function, _no_limit)
+
+    def call_function[R](self, function: Callable[[], R], timeout: float) -> R | None:
+        # The caller couldn't give up if it ran the function itself, so another thread does.
+        call = _AwaitedCall(function)
+        job = current_job.get()
+        if job is not None:
+            job.begin(call)
+        try:
+            return call.wait(timeout)
+        finally:
+            if job is not None:
+                job.requests.remove(call)
 
     def discard(self, error: BaseException) -> None:
         """Threads: node only."""
@@ -506,6 +526,46 @@ async def run_in_thread(
     if errors:
         raise errors.pop()
     return value
+
+
+class _AwaitedCall[R]:
+    """A function that runs in a worker thread, while the thread that has started it waits."""
+
+    def __init__(self, function: Callable[[], R]) -> None:
+        # The first item counts. None stands for a cancellation.
+        self._outcomes: SimpleQueue[tuple[R] | BaseException | None] = SimpleQueue()
+        # The pool delivers once its thread is free again, so a busy caller keeps to one thread.
+        trio.lowlevel.start_thread_soon(partial(self._run, function), self._deliver)
+
+    def _run(self, function: Callable[[], R]) -> None:
+        try:
+            self._outcome: tuple[R] | BaseException = (_exit_if_forked(function),)
+        except Exception as error:
+            self._outcome = error
+        except BaseException as error:
+            self._outcome = _as_failure(error)
+
+    def _deliver(self, _: object) -> None:
+        self._outcomes.put(self._outcome)
+        del self._outcome  # An error's traceback leads back to this object.
+
+    def cancel(self) -> None:
+        self._outcomes.put(None)
+
+    cancel_here = cancel
+
+    def wait(self, timeout: float) -> R | None:
+        """Return the function's result, or None after `timeout` seconds, or raise its error."""
+        try:
+            outcome = shared_state.wait_unlocked(self._outcomes.get, timeout=timeout)
+        except Empty:
+            return None
+        if isinstance(outcome, tuple):
+            return outcome[0]
+        try:
+            raise interruption_error(CANCELLED) if outcome is None else outcome
+        finally:
+            del outcome  # Its traceback leads back to this frame.
 
 
 def _as_failure(error: BaseException) -> RuntimeError:
