@@ -12,6 +12,8 @@ reads five keys and renders for 5 ms. Any failed request or missing key fails th
 | `site.recycled` | the same, while gunicorn replaces each worker after 200 to 300 requests |
 | `site.three` | pages, with two more members as on three machines; Redis still has one server |
 | `bucket.get.*` | reads of the site's keys by another process of its machine, without HTTP |
+| `bucket.put.*` | writes of those keys, likewise; `bucket.put.4` from four processes |
+| `bucket.incr.*`, `bucket.update.*` | adding 1 to one of 100 counters; Redis updates with WATCH |
 
 The last line has the proportional set size (PSS) of all of a site's processes once the keys are
 loaded, which includes the agent and its whole file, or the Redis server. This needs Linux.
@@ -25,7 +27,10 @@ import shutil
 import sys
 import tempfile
 import urllib.request
-from contextlib import AsyncExitStack, ExitStack, suppress
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
+from functools import cache, partial
 from importlib.metadata import version
 from itertools import groupby
 from pathlib import Path
@@ -36,7 +41,7 @@ sys.path.append(str(Path(__file__).parents[1]))  # For `tests`.
 import _harness
 import _redis
 import redis.asyncio
-from _harness import HOST, Claim, Comparison, Options
+from _harness import HOST, Claim, Comparison, Options, Round
 from _members import wait_for_members
 from _wrk import Wrk
 
@@ -47,8 +52,11 @@ from tests.support.servers.programs import extend_path
 
 CLUSTER = "site"
 WORKERS = 5
+PROCESSES = 4
 TIMEOUT = 120.0
 KEYS = [f"key:{number}" for number in range(50_000)]
+COUNTERS = [f"counter:{number}" for number in range(100)]
+VALUE = bytes(1000)
 MAPPING = re.compile(r"^([0-9a-f]+-.*)\n(?:.*\n)*?Pss: +(\d+)", re.MULTILINE)
 
 RECYCLED = Claim("site.recycled", "ours:page", "redis:page", 4)
@@ -56,6 +64,12 @@ THREE = Claim("site.three", "ours:page", "redis:page", 4)
 CLAIMS = [
     Claim("bucket.get.threads", "ours:threads", "redis:threads", 1),
     Claim("bucket.get.asyncio", "ours:asyncio", "redis:asyncio", 1),
+    Claim("bucket.put.threads", "ours:threads.put", "redis:threads.put", 1),
+    Claim("bucket.put.asyncio", "ours:asyncio.put", "redis:asyncio.put", 1),
+    Claim("bucket.put.4", "ours:processes.put", "redis:processes.put", PROCESSES),
+    Claim("bucket.incr.threads", "ours:threads.incr", "redis:threads.incr", 1),
+    Claim("bucket.update.threads", "ours:threads.update", "redis:threads.update", 1),
+    Claim("bucket.update.asyncio", "ours:asyncio.update", "redis:asyncio.update", 1),
     Claim("site.get", "ours:get", "redis:get", 1),
     Claim("site.put", "ours:put", "redis:put", 1),
     Claim("site.incr", "ours:incr", "redis:incr", 1),
@@ -136,30 +150,84 @@ def megabytes_of(folder: Path) -> float:
     return kilobytes / 1024
 
 
-def read_in_a_thread(store: str) -> None:
+type Operations = dict[str, Callable[[int], Any]]
+"""What a worker can do, by name. Under asyncio, each returns an awaitable."""
+
+
+def bucket_operations(node: Any) -> Operations:
+    fragments = node.kv.bucket("fragments", bytes)
+    counters = node.kv.bucket("counters", int)
+    return {
+        "get": lambda _: fragments.get(random.choice(KEYS)),
+        "put": lambda _: fragments.put(random.choice(KEYS), VALUE),
+        "incr": lambda _: counters.incr(random.choice(COUNTERS)),
+        "update": lambda _: counters.update(random.choice(COUNTERS), lambda n: n + 1, initial=0),
+    }
+
+
+def redis_operations(client: Any, add_one: Callable[..., Any]) -> Operations:
+    def update(_: int) -> Any:
+        key = random.choice(COUNTERS)
+        return client.transaction(partial(add_one, key), key)
+
+    return {
+        "get": lambda _: client.get(random.choice(KEYS)),
+        "put": lambda _: client.set(random.choice(KEYS), VALUE),
+        "incr": lambda _: client.incr(random.choice(COUNTERS)),
+        "update": update,
+    }
+
+
+def work_in_a_thread(store: str) -> None:
+    def add_one(key: str, pipeline: Any) -> None:
+        count = int(pipeline.get(key) or 0)
+        pipeline.multi()
+        pipeline.set(key, count + 1)
+
     with ExitStack() as stack:
-        client: Any
         if store.startswith("redis:"):
-            client = redis.Redis.from_url(store)
+            operations = redis_operations(redis.Redis.from_url(store), add_one)
         else:
-            node = stack.enter_context(microos.blocking.open(settings=worker_settings(store)))
-            client = node.kv.bucket("fragments", bytes)
-        _harness.serve_rounds_with_threads(lambda _: len(client.get(random.choice(KEYS))))
+            opening = microos.blocking.open(settings=worker_settings(store))
+            operations = bucket_operations(stack.enter_context(opening))
+        get = operations["get"]
+        operations["get"] = lambda number: len(get(number))  # A missing key fails the run.
+        _harness.serve_rounds_with_threads(operations)
 
 
-async def read_under_asyncio(store: str) -> None:
+async def work_under_asyncio(store: str) -> None:
+    async def add_one(key: str, pipeline: Any) -> None:
+        count = int(await pipeline.get(key) or 0)
+        pipeline.multi()
+        pipeline.set(key, count + 1)
+
     async with AsyncExitStack() as stack:
-        client: Any
         if store.startswith("redis:"):
-            client = redis.asyncio.Redis.from_url(store)
+            operations = redis_operations(redis.asyncio.Redis.from_url(store), add_one)
         else:
             opening = microos.aio.open(settings=worker_settings(store))
-            client = (await stack.enter_async_context(opening)).kv.bucket("fragments", bytes)
+            operations = bucket_operations(await stack.enter_async_context(opening))
+        get = operations["get"]
 
         async def read(number: int) -> int:
-            return len(await client.get(random.choice(KEYS)))
+            return len(await get(number))
 
-        await _harness.serve_rounds_with_asyncio(_harness.always(read))
+        operations["get"] = read
+        await _harness.serve_rounds_with_asyncio(lambda name: nullcontext(operations[name]))
+
+
+class Processes:
+    """A side whose operations in flight each have a process of their own."""
+
+    def __init__(self, name: str, workers: list[_harness.Worker]) -> None:
+        self.name = name
+        self.workers = workers
+
+    def round(self, in_flight: int, seconds: float) -> Round:
+        with ThreadPoolExecutor(in_flight) as pool:
+            rounds = list(pool.map(lambda each: each.round(1, seconds), self.workers[:in_flight]))
+        typical = _harness.median_of(rounds)
+        return Round(sum(each.per_second for each in rounds), typical.p50_ms, typical.p99_ms)
 
 
 def worker_settings(data_dir: str) -> microos.Settings:
@@ -179,11 +247,19 @@ def compare(claims: list[Claim], options: Options) -> tuple[list[Comparison], st
         }
         ours, peer = (megabytes_of(folder / name) for name in names)
 
+        @cache
+        def worker(name: str, kind: str) -> _harness.Worker:
+            return _harness.worker(stack, folder, __file__, f"{name}:{kind}", sites[name].store)
+
         sides: dict[str, _harness.Side] = {}
         for side in _harness.sides_of(claims):
             name, workload = side.split(":")
-            if workload in ("threads", "asyncio"):
-                sides[side] = _harness.worker(stack, folder, __file__, side, sites[name].store)
+            kind, _, operation = workload.partition(".")
+            if kind in ("threads", "asyncio"):
+                sides[side] = worker(name, kind).for_operation(operation or "get")
+            elif kind == "processes":
+                workers = [worker(name, f"process{number}") for number in range(PROCESSES)]
+                sides[side] = Processes(side, [each.for_operation(operation) for each in workers])
             else:
                 sides[side] = Wrk(side, f"{sites[name].url}/{workload}")
         found = _harness.measure(claims, sides, options.rounds, seconds)
@@ -208,9 +284,9 @@ def main() -> int:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["--worker", side, store] if side.endswith("threads"):
-            read_in_a_thread(store)
+        case ["--worker", side, store] if side.endswith("asyncio"):
+            asyncio.run(work_under_asyncio(store))
         case ["--worker", _, store]:
-            asyncio.run(read_under_asyncio(store))
+            work_in_a_thread(store)
         case _:
             sys.exit(main())
