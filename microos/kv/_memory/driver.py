@@ -402,10 +402,14 @@ class StoreDriver(StoreCoordinator):
         return [self, *(path.parts[self] for path in paths if self in path.parts)]
 
     def latest_timestamp(self) -> int:
-        """Return the highest timestamp of any core in this process. Threads: any."""
+        """Return the highest timestamp of this process's cores and writes in place.
+
+        Threads: any.
+        """
         cores = (coordinator._core for coordinator in self._coordinators())
         now = self.scheduler.now()
-        return max(core.stamps.peek(now) for core in cores if core is not None)
+        in_place = 0 if self.mirror_reader is None else self.mirror_reader.stamp
+        return max(in_place, *(core.stamps.peek(now) for core in cores if core is not None))
 
     def deadline_after(self, seconds: float) -> float:
         """Threads: any."""

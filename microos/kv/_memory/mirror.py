@@ -236,6 +236,8 @@ class KeyMirror:
         is_synced = self._wants_sync or self._synced is self._table
         if self._draft is not None or self.is_shared or is_synced or not OFFERS_JOURNAL:
             return False
+        if replica.has_changes:  # Only an optimization: reporting them would end the segment.
+            return False
         return not replica.is_frozen and replica.loaded is None and len(replica.synced) == SLOTS
 
     def _end_writes_in_place(self) -> None:
