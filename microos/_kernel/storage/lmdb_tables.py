@@ -349,9 +349,6 @@ class LmdbReader:
     def exists(self) -> bool:
         return self._environment is not None and os.access(self._path, os.F_OK)
 
-    def get(self, key: bytes) -> bytes | None:
-        return self.read(key)[1]
-
     def read(self, key: bytes) -> tuple[int, bytes | None]:
         environment = self._environment
         if environment is None:

@@ -81,8 +81,6 @@ class TableReader(Protocol):
     def exists(self) -> bool:
         """Return false if the table has been removed, or must be opened again."""
 
-    def get(self, key: bytes) -> bytes | None: ...
-
     def read(self, key: bytes) -> tuple[int, bytes | None]:
         """Return a number that identifies the latest write, and the key's value after it."""
 

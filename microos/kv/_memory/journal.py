@@ -90,6 +90,8 @@ class JournalPosition(msgspec.Struct, frozen=True, array_like=True):
     """Its number in the file, from 1 to `SEGMENTS_MAX`."""
     prefix: bytes
     """The first 12 bytes of its versions, which end with the offset of their record."""
+    opened_ms: int
+    """When it was opened, on the member's clock. None of its records is dated earlier."""
     offset: int
     """Where the first record starts that the table lacks."""
     full_at: int

@@ -110,6 +110,7 @@ class JournalOwner:
             identity=identity,
             segment=segment,
             prefix=version_bytes(replica.stamps.next(now), writer_of(replica.me.node_id))[:12],
+            opened_ms=int(now * 1000.0),
             offset=offset,
             full_at=min(offset + self._backlog, limit),
             limit=limit,

@@ -125,8 +125,11 @@ class JournalView:
             size = self._size_if_open(backlog, bucket, name)
             if size is None:
                 continue
-            segment = backlog.position.segment
-            record = JournalRecord(segment, now_ms, name, entry, expected, increment)
+            # We may have been paused since `now_ms`. If the member has reported the key as expired
+            # meanwhile, it may still store the value, which we must not bring back.
+            position = backlog.position
+            now_ms = max(now_ms, position.opened_ms)
+            record = JournalRecord(position.segment, now_ms, name, entry, expected, increment)
             outcome = self._write_record(backlog, record, stored, size)
             if outcome is not None:
                 return outcome

@@ -149,9 +149,6 @@ class SimulatedTable:
     def exists(self) -> bool:
         return self.name in self._disk.tables
 
-    def get(self, key: bytes) -> bytes | None:
-        return self.values.get(key)
-
     def read(self, key: bytes) -> tuple[int, bytes | None]:
         self.on_step()
         result = (self._commit, self.values.get(key))

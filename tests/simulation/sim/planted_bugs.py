@@ -392,6 +392,60 @@ PLANTED_BUGS = (
         "test_a_power_cut_brings_back_no_session_even_if_old_files_reappear",
     ),
     PlantedBug(
+        name="counts-records-of-earlier-segments",
+        breaks="A write that was sent again after a fence takes effect twice.",
+        module="microos.kv._memory.journal",
+        text="if record.segment == position.segment:",
+        replacement="if True:",
+        scenario="tests/unit/kv/memory/test_journal_interleavings.py::"
+        "test_every_interleaving_of_workers_and_their_member_is_linearizable",
+    ),
+    PlantedBug(
+        name="touches-after-appending",
+        breaks="An increment overlooks the one before it.",
+        module="microos.kv._memory.journal_view",
+        text="backlog.head[touched] = 1\n        try:\n            end = self._append(backlog.file, frame)",
+        replacement="try:\n            end = self._append(backlog.file, frame)\n            backlog.head[touched] = 1",
+        scenario="tests/unit/kv/memory/test_journal_interleavings.py::"
+        "test_every_interleaving_of_workers_and_their_member_is_linearizable",
+    ),
+    PlantedBug(
+        name="trusts-a-mark-of-any-segment",
+        breaks="A put behind a fence is acknowledged, and lost.",
+        module="microos.kv._memory.journal_view",
+        text="if segment == self.position.segment else 0",
+        replacement="if segment else 0",
+        scenario="tests/unit/kv/memory/test_journal_interleavings.py::"
+        "test_every_interleaving_of_workers_and_their_member_is_linearizable",
+    ),
+    PlantedBug(
+        name="recovers-from-an-open-journal",
+        breaks="Writes during a restore are acknowledged, and lost.",
+        module="microos.kv._memory.journal",
+        text="fold_all(retire(file, position).records",
+        replacement="fold_all(scan(file, position, position.offset).records",
+        scenario="tests/unit/kv/memory/test_journal_interleavings.py::"
+        "test_every_interleaving_of_workers_and_their_member_is_linearizable",
+    ),
+    PlantedBug(
+        name="ignores-records-in-between",
+        breaks="Two conditional writes replace the same version.",
+        module="microos.kv._memory.journal_view",
+        text="if start != size:",
+        replacement="if False:",
+        scenario="tests/unit/kv/memory/test_journal_interleavings.py::"
+        "test_every_interleaving_of_workers_and_their_member_is_linearizable",
+    ),
+    PlantedBug(
+        name="takes-damage-for-a-torn-append",
+        breaks="Acknowledged writes vanish without a report.",
+        module="microos.kv._memory.journal",
+        text="if again.offset == scanned.offset and not has_new_fence:",
+        replacement="if False:",
+        scenario="tests/unit/kv/memory/test_journal.py::"
+        "test_damage_to_any_byte_of_an_acknowledged_record_is_reported",
+    ),
+    PlantedBug(
         name="restores-one-replica-of-three",
         breaks="A deleted session comes back after all machines have stopped.",
         module="microos.ring.restoration",

@@ -170,9 +170,9 @@ def test_a_writer_may_be_killed_in_the_middle_of_its_writes(tmp_path: Path) -> N
         reader = tables.open(NAME)
         assert writer.stdin is not None
         writer.stdin.write(b"1000000000\n")
-        while reader.get(KEYS[-1]) == b"value 1":
+        while reader.read(KEYS[-1])[1] == b"value 1":
             pass
-    seen = reader.get(KEYS[-1])
+    seen = reader.read(KEYS[-1])[1]
     del reader
 
     values, is_latest = tables.load(NAME)
@@ -188,7 +188,7 @@ def test_a_writer_may_be_killed_in_the_middle_of_its_writes(tmp_path: Path) -> N
 def test_a_paused_reader_makes_the_table_need_replacing(tmp_path: Path) -> None:
     with writer_in(tmp_path) as writer:
         reader = LmdbTables(tmp_path).open(NAME)
-        assert reader.get(KEYS[0]) == b"value 1"
+        assert reader.read(KEYS[0])[1] == b"value 1"
         assert not write(writer, 3000)
 
         assert reader._environment is not None
@@ -202,7 +202,7 @@ def test_a_reader_rejects_a_damaged_value_and_another_lock_file(tmp_path: Path) 
     with writer_in(tmp_path) as writer, (tmp_path / NAME).open("r+b", buffering=0) as file:
         os.pwrite(file.fileno(), file.read().replace(b"value 1", b"value 2"), 0)
         with pytest.raises(OSError, match="damaged"):
-            tables.open(NAME).get(KEYS[0])
+            tables.open(NAME).read(KEYS[0])[1]
         assert write(writer, 0)
 
         lock = tmp_path / f"{NAME}-lock"
@@ -244,10 +244,10 @@ from microos._kernel.storage.lmdb_tables import LmdbTables
 
 tables = LmdbTables(Path(sys.argv[1]))
 inherited = tables.open({NAME!r})
-inherited.get(b"a")
+inherited.read(b"a")[1]
 if os.fork():
     os.wait()
-print(inherited.exists(), tables.open({NAME!r}).get(b"a"))
+print(inherited.exists(), tables.open({NAME!r}).read(b"a")[1])
 """
 
 
