@@ -525,7 +525,7 @@ class RingBucket[T](Bucket[T]):
         if entries is None or len(entries[0] or b"") > ENTRY_MAX:
             return False
 
-        compute = partial(copy_context().run, change, entries[0])
+        compute: Callable[[], bytes] = partial(copy_context().run, partial(change, entries[0]))
         try:
             after = compute() if is_inline else front_end.call_function(compute, turn.timeout)
         except Exception:
