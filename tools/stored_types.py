@@ -32,6 +32,7 @@ OTHER_TYPES = {
     "db._outbox.tasks": ["OutboxTask"],
     "event._log.chunk": ["_ChunkFile"],
     "event._record": ["EventRecord"],
+    "kv._memory.journal": ["JournalPosition", "JournalRecord"],
     "raft.composite": ["_SnapshotChunk", "_SystemState"],
     "raft.entry": ["HardState", "InitialCluster", "LogCommand", "RaftEntry", "SnapshotMark"],
     "raft.restore": ["Replacement"],

@@ -341,7 +341,7 @@ PLANTED_BUGS = (
         name="peeks-before-publishing",
         breaks="A member's thread sees a value that its workers can't read yet.",
         module="microos.ring.replica",
-        text="if name in (self.store.unpublished or ()):",
+        text="if name in (store.unpublished or ()):",
         replacement="if False:",
         scenario="tests/unit/ring/test_mirror.py::"
         "test_other_threads_see_a_change_only_once_it_is_published",
@@ -444,6 +444,7 @@ PLANTED_BUGS = (
         replacement="if False:",
         scenario="tests/unit/kv/memory/test_journal.py::"
         "test_damage_to_any_byte_of_an_acknowledged_record_is_reported",
+        violates=("test Failed",),
     ),
     PlantedBug(
         name="restores-one-replica-of-three",
