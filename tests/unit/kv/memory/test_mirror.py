@@ -209,7 +209,7 @@ def test_a_bloated_table_is_replaced_without_a_gap() -> None:
         bloated = site.table
         bloated.is_bloated = True
         for _ in range(50):
-            await site.check_a_write()
+            await site.check_a_write(writer=site.agents[AGENT])  # Each of these is a commit.
         assert site.table is not bloated
         await site.wait_for_reads_in_place()
         assert await site.sessions(1).get_many(values) == values
