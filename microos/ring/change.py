@@ -66,7 +66,9 @@ def apply_change(
         try:
             total, entry = apply_increment(increment, stored)
         except RejectedError as error:
-            return None, error
+            # Its frames lead to the caller, who would keep them all alive along with the error.
+            error.__context__ = None
+            return None, error.with_traceback(None)
         return assign_ballot(from_wire(entry, now_ms), version, stored), CounterValue(total)
 
     if condition is None:
