@@ -867,6 +867,7 @@ assert COMMAND_MAX < FRAME_MAX
 assert DOCUMENT_MAX < COMMAND_MAX
 assert (
     DOCUMENTS_BYTES_MAX
+    + DOCUMENT_MAX  # The list of secret fields may exceed that.
     + HISTORY_BYTES_MAX
     + KV_DURABLE_QUOTA_MAX
     + sum(KV_INTERNAL_QUOTAS.values())

@@ -38,6 +38,7 @@ from microos.config._messages import (
     PutDocument,
     StoredDocument,
 )
+from microos.config._paths import BUILT_IN, SECRET_FIELDS
 from microos.errors import ConflictError, LimitError, RejectedError, RemoteProtocolError
 from microos.raft.entry import CommandStamp
 from microos.raft.state_machine import TypedStateMachine
@@ -49,6 +50,9 @@ _Key = tuple[str, str]
 
 _NEVER_WRITTEN = StoredDocument("", "", b"", Version(0), Revision(0))
 """Stands in for the latest version of a document that has none, not even a tombstone."""
+
+_SECRET_FIELDS = (BUILT_IN, SECRET_FIELDS)
+"""The one document that fits however full the config is, because secrets would show without it."""
 
 _decode_value: Decoder[Any] = Decoder(Any)
 
@@ -96,7 +100,7 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
         new_document = _document_after(command, current)
         if isinstance(command, DeleteDocument) and new_document == old_document:
             return DocumentWritten(predecessor.version, predecessor.revision)  # Nothing to delete.
-        self._check_capacity(command.name, current, new_document)
+        self._check_capacity(key, current, new_document)
 
         # Nothing can fail from here on, so a rejected command leaves no trace.
         item = StoredDocument(
@@ -166,12 +170,15 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             del self._earlier_revisions[key]
 
     def _check_capacity(
-        self, name: str, current: StoredDocument | None, document: bytes | None
+        self, key: _Key, current: StoredDocument | None, document: bytes | None
     ) -> None:
         """Reject a change that would exceed a limit. Deleting or shrinking is always allowed."""
         if document is None:
             return  # The document is being deleted.
+        _, name = key
         _check_size(name, document)
+        if key == _SECRET_FIELDS:
+            return
         if current is None and len(self._documents) >= limits.DOCUMENTS_MAX:
             raise LimitError(
                 f"config document {name!r} cannot be created: the limit of "
@@ -272,9 +279,10 @@ class ConfigStateMachine(TypedStateMachine[ConfigCommand, DocumentWritten, _Conf
             assert key not in self._deleted
             assert item.document == _canonical(item.document)
         assert self._bytes == sum(len(item.document) for item in self._documents.values())
-        assert len(self._documents) <= limits.DOCUMENTS_MAX
+        limited = [item for key, item in self._documents.items() if key != _SECRET_FIELDS]
+        assert len(limited) <= limits.DOCUMENTS_MAX
         assert len(self._deleted) <= limits.DOCUMENTS_MAX
-        assert self._bytes <= limits.DOCUMENTS_BYTES_MAX
+        assert sum(len(item.document) for item in limited) <= limits.DOCUMENTS_BYTES_MAX
         assert len(self._earlier) <= limits.AUDIT_RECORDS_MAX
         assert self._earlier_bytes == sum(len(e.document) for e in self._earlier.values())
         assert self._earlier_bytes <= limits.HISTORY_BYTES_MAX

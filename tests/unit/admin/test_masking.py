@@ -279,6 +279,23 @@ def test_a_restore_keeps_what_was_declared_after_the_backup(seed: int) -> None:
     run_cluster(scenario, 3, seed=seed)
 
 
+@pytest.mark.parametrize("limit", ["DOCUMENTS_MAX", "DOCUMENTS_BYTES_MAX"])
+def test_secrets_are_declared_although_the_config_is_full(limit, monkeypatch) -> None:
+    monkeypatch.setattr(f"microos._base.limits.{limit}", 0)
+
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.ready()
+        with pytest.raises(microos.LimitError):
+            await cluster[0].config.set("login", REAL)
+        await cluster[0].kv.bucket("logins").put("ann", REAL)
+        cluster[1].kv.bucket("logins", Login)
+        await cluster.sleep(1.0)
+
+        assert (await cluster.ask(0, "kv.get", bucket="logins", key="ann"))["value"] == SHOWN
+
+    run_cluster(scenario, 2)
+
+
 def test_declared_secrets_are_not_data_that_a_last_node_loses(caplog) -> None:
     with blocking.open(settings=microos.Settings.local()) as node:
         node.kv.bucket("logins", Login)
