@@ -148,8 +148,10 @@ def test_a_log_level_applies_to_all_processes_and_expires(
         with blocking.open(settings=settings, seeds=nodes.seeds, client=True) as node:
             node.wait_ready()
             nodes.all[0].ask("log.level", logger="shop", level="debug")
-            nodes.all[0].ask("log.level", logger="shop.orders", level="debug", seconds=0.5)
+            nodes.all[0].ask("log.level", logger="shop.orders", level="debug", seconds=600)
             eventually(lambda: orders.level == logging.DEBUG, "the level is set")
+            # On a busy machine, this one may end before we have seen it.
+            nodes.all[0].ask("log.level", logger="shop.orders", level="debug", seconds=0.5)
             eventually(lambda: orders.level == logging.ERROR, "it has ended")
             assert logging.getLogger("shop").level == logging.DEBUG
             node.logs.set_level("shop", "")

@@ -29,7 +29,7 @@ PARENT = {"traceparent": f"00-{'12' * 16}-{'34' * 8}-01"}
 @pytest.fixture
 def recorder() -> Iterator[SpanRecorder]:
     recorder = new_recorder()
-    recorders.append(recorder)
+    recorders.insert(0, recorder)  # Only the first gets spans, and another test may have a node.
     yield recorder
     recorders.remove(recorder)
 
