@@ -194,6 +194,14 @@ def is_own_data_dir(directory: Path) -> bool:
         return False
 
 
+def was_own_data_dir(directory: Path) -> bool:
+    """Return what `is_own_data_dir` did for the user who has run a node there, or True in doubt."""
+    try:
+        return directory.stat().st_uid in ((directory / "lock").lstat().st_uid, ROOT)
+    except OSError:
+        return True
+
+
 def _user_of(directory: Path) -> int:
     """Return a data directory's owner or, if that is root, the user who has run a node in it."""
     owner = directory.stat().st_uid

@@ -3,15 +3,17 @@
 Those formats don't record it, so we look for what only a node with a secret could have stored: an
 encrypted config value, a key that signs tokens, a machine that a join token has admitted, or peers
 on the network. All of those formats store them alike. From format 3 on, a node without a secret
-also left the file `credential`, so a directory that lacks it has always had a secret.
+also left the file `credential`, so a directory that lacks it has always had a secret. The exception
+is another user's directory, such as a volume that a container runs as root, which never gets one.
 """
 
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from microos._base.encoding.codec import Decoder
-from microos._base.security.user_credential import CREDENTIAL_FILE
+from microos._base.security.user_credential import CREDENTIAL_FILE, was_own_data_dir
 from microos._base.types import is_remote_ip
 from microos._kernel.storage.disk import Disk
 from microos._kernel.storage.files import (
@@ -41,15 +43,16 @@ _decode_array: Decoder[list[Any]] = Decoder(list[Any])
 _decode_members: Decoder[MemberFile] = Decoder(MemberFile)
 
 
-async def has_traces_of_secret(disk: Disk, identity: DirectoryIdentity) -> bool:
-    """Search whatever is intact of a directory."""
+async def has_traces_of_secret(disk: Disk, identity: DirectoryIdentity, path: Path | None) -> bool:
+    """Search whatever is intact of a directory, whose `path` shows who owns it."""
     if await _was_on_network(disk):
         return True
     if not identity.cluster:
         return False
-    with wrap_os_errors("the data directory"):
-        if identity.format >= _FIRST_WITH_CREDENTIAL and CREDENTIAL_FILE not in await disk.names():
-            return True
+    if identity.format >= _FIRST_WITH_CREDENTIAL and (path is None or was_own_data_dir(path)):
+        with wrap_os_errors("the data directory"):
+            if CREDENTIAL_FILE not in await disk.names():
+                return True
     salvaged = await salvage_log(disk, identity)
     log = salvaged.log
     entries = log.slice(log.first_index, log.last_index)

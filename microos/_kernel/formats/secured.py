@@ -14,6 +14,7 @@ Which secret it was isn't recorded, because a machine may be down while the othe
 """
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -48,7 +49,7 @@ _PRINT_SECRET = (
 )
 
 
-async def require_secret(disk: Disk, secret: str | None) -> None:
+async def require_secret(disk: Disk, secret: str | None, path: Path | None = None) -> None:
     """Raise `StorageError` if a directory must not open with this `secret`. It isn't changed."""
     if secret is not None:
         keys = await _read_keys(disk)
@@ -58,7 +59,7 @@ async def require_secret(disk: Disk, secret: str | None) -> None:
                 f"again; nothing was changed; {_PRINT_SECRET}",
                 reason="foreign",
             )
-    elif await is_secured(disk):
+    elif await is_secured(disk, path):
         if await _read_keys(disk) is None:
             raise StorageError(
                 "the data directory has been used with a cluster secret, but none is set; nothing "
@@ -73,7 +74,7 @@ async def require_secret(disk: Disk, secret: str | None) -> None:
         )
 
 
-async def is_secured(disk: Disk) -> bool:
+async def is_secured(disk: Disk, path: Path | None = None) -> bool:
     """Apply the table in the module docstring."""
     with wrap_os_errors("the data directory"):
         names = await disk.names()
@@ -92,7 +93,7 @@ async def is_secured(disk: Disk) -> bool:
         return False
     from microos._kernel.formats.secret_traces import has_traces_of_secret
 
-    return await has_traces_of_secret(disk, identity)
+    return await has_traces_of_secret(disk, identity, path)
 
 
 async def mark_secured(disk: Disk) -> None:

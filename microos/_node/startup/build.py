@@ -138,7 +138,7 @@ async def _load_files(runtime: Runtime, settings: Settings) -> NodeFiles:
     identity = await load_identity(disk)
     is_ours = identity is None or identity.label in (settings.cluster, None)
     if is_ours and not settings.client:
-        await require_secret(disk, settings.secret)
+        await require_secret(disk, settings.secret, settings.data_dir)
     if is_ours and identity is not None and identity.format != FORMAT:
         from microos._node.startup.upgrade import upgrade_directory
 

@@ -132,7 +132,7 @@ async def _recover(
         reason=f"`microos-node recover` continued from index {report.index} of one node's log",
     )
 
-    await _prepare_for_our_format(kernel.runtime.disk)
+    await _prepare_for_our_format(kernel.runtime.disk, kernel.local.settings.data_dir)
     await events.chunk_store.archive_unused(f"epoch-{state.log_epoch}-")
     await kernel.state_machines.save_files()  # The new epoch's snapshot refers to these files.
     new_log = await kernel.local.files.begin_epoch(report.epoch + 1, state)
@@ -140,8 +140,8 @@ async def _recover(
     return report
 
 
-async def _prepare_for_our_format(disk: Disk) -> None:
-    if await is_secured(disk):
+async def _prepare_for_our_format(disk: Disk, directory: Path | None) -> None:
+    if await is_secured(disk, directory):
         await mark_secured(disk)  # Only the old log may have shown it.
     with wrap_os_errors("the data directory"):
         for name in saved_keys_of_format_3(await disk.names()):

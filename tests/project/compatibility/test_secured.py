@@ -1,5 +1,6 @@
 """A data directory that has been used with a secret, in any format, doesn't open without one."""
 
+import os
 import tarfile
 from pathlib import Path
 
@@ -198,3 +199,20 @@ def test_a_converted_directory_still_needs_its_secret(step, tmp_path):
 
     with pytest.raises(StorageError, match="MICROOS_SECRET"):
         open_once(tmp_path, secret=None)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another user")
+def test_a_directory_that_root_ran_on_another_users_volume_needs_no_secret(tmp_path):
+    open_once(tmp_path, secret=None)
+    _, *identity = decode(unpack_small("identity", contents(tmp_path)["identity"]))
+    disk = disk_with({})
+    trio.run(write_small, disk, "identity", encode([6, *identity]))
+    (tmp_path / "identity").write_bytes(trio.run(read_file, disk, "identity"))
+    (tmp_path / "credential").unlink()
+    with pytest.raises(StorageError, match="used with a cluster secret"):
+        open_once(tmp_path, secret=None)
+
+    os.chown(tmp_path, 1000, 1000)  # There, a node leaves no credential.
+    open_once(tmp_path, secret=None)
+
+    assert "credential" not in contents(tmp_path)
