@@ -97,7 +97,8 @@ def _require_known_format(format: int) -> None:
         raise StorageError(
             "the format version was lost with the file identity, and the log is of format 6 or "
             "earlier, so nothing was changed; put that file back from a copy of this directory, or "
-            "run `microos-node recover` of the release that last used it, and then start this one",
+            "run `microos-node recover` of the release that last used it, if that is 0.5 or later, "
+            "and then start this one; otherwise, use another member's directory or a backup",
             reason="foreign",
         )
 
