@@ -132,7 +132,8 @@ def test_dead_letters_are_handled_after_a_retry(event: Run, single_node: Process
         expected = {"name": "mailer", "patterns": ["mail.*"], "consumers": ["mailer-1"]}
         counts = dict.fromkeys(("lag", "failing", "stuck", "dead_letters", "oldest"), 0)
         hold = {"added_patterns": [], "idle": 0, "is_holding": True, "lost": 0, "lost_at": 0}
-        assert group() == {**expected, **counts, **hold, "service": "mailer", "ejected": []}
+        rest = {"service": "mailer", "ejected": [], "lost_topics": [], "rejection": ""}
+        assert group() == {**expected, **counts, **hold, **rest}
         rejected = event("delete-group mailer --yes")
         assert (rejected[0], "consumers" in rejected[2]) == (5, True)
     assert handled == ["hello"]
