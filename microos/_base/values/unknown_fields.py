@@ -460,6 +460,12 @@ def _places(before: _Part, after: _Part, origins: dict[_Part, _Part]) -> dict[_P
     kept = set(remaining)
     if not isinstance(after.value, Sequence) or remaining != [old for old in olds if old in kept]:
         return {}
+    # Copies of May's and June's payments that are dated a month later look as if May's had gone
+    # and July's had come. The first would get June's fields, so equal content isn't enough here.
+    if any(
+        new.id is None and new.value is not origins[new].value for new in news if new in origins
+    ):
+        return {}
     places = {}
     for items in (olds, news):
         count = 0

@@ -91,7 +91,11 @@ async def test_a_table_keeps_them_in_an_update_but_not_in_a_put(app: App) -> Non
     record = await old.read("ann")
     assert record is not None
 
-    await old.update("ann", visit(record.value), if_version=first)
+    # A table can't tell a list that has been trimmed and extended from one with edited items.
+    with pytest.raises(RejectedError, match="separate updates"):
+        await old.update("ann", visit(record.value), if_version=first)
+    trimmed = await old.update("ann", Customer(1, record.value.lines[1:]), if_version=first)
+    await old.update("ann", visit(record.value), if_version=trimmed)
     with pytest.raises(ConflictError):
         await old.update("ann", Customer(), if_version=first)
     assert [each.value for each in await new.search(opted_out=True)] == [UPDATED]

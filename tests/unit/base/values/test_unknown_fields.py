@@ -160,8 +160,6 @@ LIST_CHANGES: dict[str, tuple[list[NewLine], Callable[[list[Line]], list[Line]],
     "append": ([A], lambda it: [*it, Line("z")], [A, NewLine("z")]),
     "prepend": ([A], lambda it: [Line("z"), *it], [NewLine("z"), A]),
     "remove": ([A, B, C], lambda it: it[1:], [B, C]),
-    "append and trim": ([A, B], lambda it: [*it[1:], Line("z")], [B, NewLine("z")]),
-    "prepend and trim": ([A, B], lambda it: [Line("z"), *it[:1]], [NewLine("z"), A]),
     "reverse": ([A, B, C], lambda it: it[::-1], [C, B, A]),
     "edit": ([A, B], lambda it: [it[0], replace(it[1], count=2)], [A, replace(B, count=2)]),
     "edit and remove": ([A, B], lambda it: [replace(it[1], count=2)], [replace(B, count=2)]),
@@ -175,6 +173,12 @@ LIST_CHANGES: dict[str, tuple[list[NewLine], Callable[[list[Line]], list[Line]],
 def test_unknown_fields_stay_with_their_item(name: str, format: Format) -> None:
     stored, change, expected = LIST_CHANGES[name]
     assert updated(list[NewLine], stored, list[Line], change, format) == expected
+
+
+def test_a_list_can_be_trimmed_at_one_end_and_extended_at_the_other():
+    appended = updated(list[NewLine], [A, B], list[Line], lambda it: [*it[1:], Line("z")])
+    prepended = updated(list[NewLine], [A, B], list[Line], lambda it: [Line("z"), *it[:1]])
+    assert (appended, prepended) == ([B, NewLine("z")], [NewLine("z"), A])
 
 
 def test_only_identity_tells_which_of_two_equal_items_remains() -> None:
@@ -199,6 +203,7 @@ UNCLEAR_CHANGES: dict[str, tuple[Any, Any, Callable[[Any], Any]]] = {
         [STORED, OTHER, {"sku": "c", "count": 1}],
         lambda it: [it[2], it[1], replace(it[0], sku="z")],
     ),
+    "shifted copies": (list[Line], [STORED, OTHER], lambda _: [Line("b"), Line("c")]),
     "two candidates": (list[Line], [STORED], lambda _: [Line("a", 2), Line("a", 3)]),
     "in a set": (set[Line], [STORED], lambda _: {Line("z")}),
     "in an item": (list[Parcel], [{"line": STORED}], lambda _: [Parcel(Line("z"))]),
