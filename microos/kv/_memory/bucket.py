@@ -79,6 +79,7 @@ class RingBucket[T](Bucket[T]):
         self._is_guarded = is_guarded(self.name)
         self._seed = seed_of(self.name)
         self._prefix = name_of(self.name, b"")
+        self._get_span = f"get {self.name}"
 
     def _check(self, operation: str) -> None:
         if self._access.guards_data or self._is_guarded:
@@ -109,6 +110,11 @@ class RingBucket[T](Bucket[T]):
     def _must_look(self) -> bool:
         return self._fences.must_look(self.name)
 
+    def _may_have_moved(self) -> bool:
+        """Return False if `_confirm` has nothing to do. It only saves time, so it calls little."""
+        name, durable = self.name, self._durable
+        return self._fences.must_look(name) or name in durable.markers or name in durable.moved
+
     def _invalidate(self, keys: Iterable[bytes]) -> None:
         """Drop keys from the near cache. Every write must call this, whatever its outcome."""
         if self._cache.is_enabled:
@@ -121,20 +127,22 @@ class RingBucket[T](Bucket[T]):
     @in_caller
     async def _read(self, key: bytes, consistency_one: bool, wait: float) -> bytes | None:
         self._check("kv.read")
-        deadline = self._driver.deadline_after(wait)
         mirror = self._driver.mirror_reader
         if mirror is not None and mirror.is_available():
             await checkpoint()
-            if entries := mirror.read(f"get {self.name}", (self._prefix + key,)):
-                await self._confirm(
-                    key, deadline, has_written=False, consistency_one=consistency_one
-                )
+            if entries := mirror.read(self._get_span, (self._prefix + key,)):
+                if self._may_have_moved():
+                    deadline = self._clock.now() + wait
+                    await self._confirm(
+                        key, deadline, has_written=False, consistency_one=consistency_one
+                    )
                 return entries[0]
 
+        deadline = self._driver.deadline_after(wait)
         begin = self._read_starter(key, consistency_one, deadline)
         entry = await self._driver.run_on_path(
             StoreCoordinator.run,
-            f"get {self.name}",
+            self._get_span,
             begin,
             deadline,
             consistency_one=consistency_one,
@@ -544,7 +552,8 @@ class RingBucket[T](Bucket[T]):
             return False
         if isinstance(outcome, MicroosError):
             raise outcome
-        await self._confirm(key, deadline, has_written=True)
+        if self._may_have_moved():
+            await self._confirm(key, deadline, has_written=True)
         return True
 
     def _append(
@@ -580,7 +589,7 @@ class RingBucket[T](Bucket[T]):
                 raise outcome
             finally:
                 del outcome  # Its traceback leads back to this frame.
-        if self._must_look() or self._is_affected_by_move():  # This only saves time.
+        if self._may_have_moved():
             deadline = self._clock.now() + wait
             await self._confirm(key, deadline, has_written=True, consistency_one=consistency_one)
         return outcome

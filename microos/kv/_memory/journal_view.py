@@ -13,7 +13,7 @@ Threads: any. What they share only records facts about the file, each of which i
 and stays true, so that they need no lock.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 
 from microos._base import limits
@@ -61,6 +61,8 @@ STALL_BACKOFF = Backoff(2.0, 60.0)
 MARKS_SEARCHED = READ_SIZE // MARK_SPAN
 """How far back a writer looks for a mark, which covers the largest record."""
 
+WITHDRAWN = "the table has been withdrawn"
+
 
 class JournalView:
     """A table together with its journal.
@@ -85,12 +87,24 @@ class JournalView:
 
     def read(self, name: bytes) -> bytes | None:
         """Return a key's entry as the member stores it, even if it has expired."""
-        self._require_table()
-        backlog, entry = self._read_table(name)
-        if backlog is None or not backlog.head[touched_index(name)]:
-            return entry
-        backlog.catch_up()
-        return backlog.fold_key(name, entry)[1]
+        return self.read_all((name,))[0]
+
+    def read_all(self, names: Iterable[bytes]) -> list[bytes | None]:
+        """Like `read`, for several keys."""
+        # A table that is withdrawn after this check keeps what it had then, during our operation.
+        if not self._table.exists():
+            raise FileNotFoundError(WITHDRAWN)
+        entries = []
+        for name in names:
+            commit, entry = self._table.read(name)
+            known, backlog = self._latest
+            if commit != known:
+                backlog, entry = self._read_table(name)
+            if backlog is not None and backlog.head[touched_index(name)]:
+                backlog.catch_up()
+                _, entry = backlog.fold_key(name, entry)
+            entries.append(entry)
+        return entries
 
     def accepts(self, bucket: bytes, name: bytes) -> bool:
         """Return whether `write` is likely to take a small entry for this key."""
@@ -113,7 +127,8 @@ class JournalView:
         """
         if len(entry) > ENTRY_MAX:
             return None
-        self._require_table()
+        if not self._table.exists():
+            raise FileNotFoundError(WITHDRAWN)
         expected = None if condition is None else condition.to_bytes(VERSION_SIZE)
         is_conditional = expected is not None or increment is not None
         tried = None
@@ -134,10 +149,6 @@ class JournalView:
             if outcome is not None:
                 return outcome
         return None
-
-    def _require_table(self) -> None:
-        if not self._table.exists():
-            raise FileNotFoundError("the table has been withdrawn")
 
     def _read_table(self, key: bytes) -> tuple[_Backlog | None, bytes | None]:
         """Return what the table lacks, and a key's value, as of the same commit."""
@@ -215,12 +226,14 @@ class JournalView:
                 return version_to_int(version)
             if start != size:  # Other records have come in between, and may be for this key.
                 return backlog.outcome_of(version, name, count, stored)
+            backlog.adopt(start, end, record, count, changed)
+        except TimeoutError:
+            raise  # It comes from the application's signal handler.
         except OSError as error:
             return UncertainError(
                 "the write may or may not have taken effect, because the member's file can't be "
                 f"read ({error}); read the key to find out"
             )
-        backlog.adopt(start, end, record, count, changed)
         return outcome
 
     def _append(self, file: JournalFile, frame: bytes) -> int | None:

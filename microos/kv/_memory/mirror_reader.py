@@ -22,13 +22,23 @@ from microos.errors import MicroosError
 from microos.kv._memory.journal_view import JournalView
 from microos.kv._memory.mirror import CHECK_INTERVAL, tables_of
 from microos.ring.change import Outcome
-from microos.ring.entry import expiry_of, is_evictable, to_wire
+from microos.ring.entry import (
+    EVICTABLE,
+    FLAGS_OFFSET,
+    NO_EXPIRY,
+    VERSION_SIZE,
+    expiry_of,
+    is_evictable,
+    to_wire,
+)
 from microos.ring.messages import Increment
 from microos.ring.mirror import HEADER, decode_header
 from microos.ring.ring import ReplicaOwner
 
 OPEN_INTERVAL = 0.25
 """Minimum seconds between attempts to open a table."""
+
+EXPIRY = slice(VERSION_SIZE, FLAGS_OFFSET)
 
 
 class _OpenMirror(NamedTuple):
@@ -104,22 +114,22 @@ class MirrorReader:
             self._mirror = None
             return None
 
-        entries = []
-        for name in names:
-            try:
-                entry = view.read(name)
-            except OSError:
-                self._mirror = None
-                return None
-            if entry is not None:
+        try:
+            entries = view.read_all(names)
+        except OSError as error:
+            self._close_after(error)
+            return None
+
+        for index, entry in enumerate(entries):
+            # Most entries can neither be evicted nor expire, which this sees without any call.
+            if entry and (entry[FLAGS_OFFSET] & EVICTABLE or entry[EXPIRY] != NO_EXPIRY):
                 if is_evictable(entry):
-                    table.mark(name)
+                    table.mark(names[index])
                 if expiry_ms := expiry_of(entry):
                     now_ms = int((self._timer() + clock_offset) * 1000.0)
                     if expiry_ms <= now_ms + 1:
                         return None  # Only the owner's clock decides that a key has expired.
-                    entry = to_wire(entry, now_ms)
-            entries.append(entry)
+                    entries[index] = to_wire(entry, now_ms)
 
         self._reads.inc(len(names))
         span.end()  # A span that never ends isn't recorded.
@@ -130,8 +140,8 @@ class MirrorReader:
         mirror = self._mirror
         try:
             return mirror is not None and mirror.view.accepts(bucket, name)
-        except OSError:
-            self._mirror = None
+        except OSError as error:
+            self._close_after(error)
             return False
 
     def write(
@@ -156,8 +166,8 @@ class MirrorReader:
         now_ms = int((self._timer() + clock_offset) * 1000.0)
         try:
             outcome = view.write(bucket, name, entry, condition, increment, now_ms)
-        except OSError:
-            self._mirror = None
+        except OSError as error:
+            self._close_after(error)
             return None
         finally:
             if view.stamp > self.stamp:  # Without a call in between, no other thread can run.
@@ -169,6 +179,11 @@ class MirrorReader:
             self._writes.inc()
             span.end()
         return outcome
+
+    def _close_after(self, error: OSError) -> None:
+        if isinstance(error, TimeoutError):
+            raise error  # No file raises this, but a handler of SIGALRM often does.
+        self._mirror = None
 
     def _ring_changed(self) -> None:
         """Threads: node only."""

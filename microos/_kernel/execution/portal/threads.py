@@ -311,7 +311,7 @@ class BlockingFrontEnd(FrontEnd):
         return self._run(coroutine, _NO_TIMEOUT)
 
     async def checkpoint(self) -> None:
-        if not may_operate():
+        if is_thread_abandoned() or trio.lowlevel.in_trio_run():
             await self.submit(run_inline(do_nothing))  # This raises the right error for both.
 
     def run_now(self, function: Callable[[], Any]) -> Any:
