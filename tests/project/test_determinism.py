@@ -29,6 +29,7 @@ EXEMPT = {
     "_kernel/net/tls.py": ("*", "OpenSSL; its handshakes are random but have a constant size"),
     "_kernel/storage/system.py": ("*", "real files and the writing thread"),
     "_kernel/storage/lmdb_tables.py": ("*", "real files"),
+    "_kernel/storage/journal_file.py": ("*", "a real file, which threads share"),
     "_hosting/workers/siblings.py": ("*", "real processes and file locks"),
     "_kernel/local/runtime.py": ("system", "provides the real clock, network, disk and entropy"),
     "settings/_settings.py": ("load", "reads files and the environment, once, before a node opens"),

@@ -170,7 +170,7 @@ def touched_index(name: bytes) -> int:
 
 def scan(file: JournalFile, position: JournalPosition, offset: int) -> Scanned:
     """Read a segment's records from `offset`, up to which it must be known to have been open."""
-    records = []
+    records: list[tuple[bytes, JournalRecord]] = []
     while True:
         data = file.read(offset, READ_SIZE)
         start = 0

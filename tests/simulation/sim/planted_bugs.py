@@ -404,8 +404,10 @@ PLANTED_BUGS = (
         name="touches-after-appending",
         breaks="An increment overlooks the one before it.",
         module="microos.kv._memory.journal_view",
-        text="backlog.head[touched] = 1\n        try:\n            end = self._append(backlog.file, frame)",
-        replacement="try:\n            end = self._append(backlog.file, frame)\n            backlog.head[touched] = 1",
+        text="backlog.head[touched] = 1\n        try:\n"
+        "            end = self._append(backlog.file, frame)",
+        replacement="try:\n            end = self._append(backlog.file, frame)\n"
+        "            backlog.head[touched] = 1",
         scenario="tests/unit/kv/memory/test_journal_interleavings.py::"
         "test_every_interleaving_of_workers_and_their_member_is_linearizable",
     ),

@@ -30,8 +30,8 @@ def real(tmp_path, monkeypatch):
 
 
 @pytest.fixture(params=["real", "simulated"])
-def tables(request, real):
-    simulated = SimulatedTables(MemoryDisk(), Gate(Simulation(0)))
+def tables(request, real, seed):
+    simulated = SimulatedTables(MemoryDisk(), Gate(Simulation(seed)))
     tables = real if request.param == "real" else simulated
     with closing(tables.create(NAME, limits.MIB)):
         yield tables

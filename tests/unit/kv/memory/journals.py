@@ -20,6 +20,7 @@ from microos.ring.version_clock import VersionClock
 from microos.testing._sim.gate import Gate
 from microos.testing._sim.simulation import Simulation
 from microos.testing._sim.tables import SimulatedTables
+from tests.support.seeds import current_seed
 
 BUCKET = b"b\0"
 NOW_MS = 1000
@@ -46,7 +47,7 @@ class Member:
 
     def __init__(self, on_step=bool):
         self.disk = MemoryDisk()
-        self.tables = SimulatedTables(self.disk, Gate(Simulation(0)))
+        self.tables = SimulatedTables(self.disk, Gate(Simulation(current_seed())))
         self.table = None
         self._on_step = on_step
         self._numbers = count()
