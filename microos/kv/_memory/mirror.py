@@ -55,8 +55,6 @@ from microos.ring.replica import Replica
 from microos.ring.ring import SLOTS, ReplicaOwner
 from microos.ring.store import EntryStore
 
-OFFERS_JOURNAL = False
-
 SMALL_STORE = 256 * limits.KIB
 """A store of up to this many bytes is copied at once, so that a new node's first write is safe."""
 
@@ -234,7 +232,7 @@ class KeyMirror:
         replica = self._replica
         assert replica is not None
         is_synced = self._wants_sync or self._synced is self._table
-        if self._draft is not None or self.is_shared or is_synced or not OFFERS_JOURNAL:
+        if self._draft is not None or self.is_shared or is_synced:
             return False
         if replica.has_changes:  # Only an optimization: reporting them would end the segment.
             return False

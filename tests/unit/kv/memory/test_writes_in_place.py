@@ -21,11 +21,6 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(autouse=True)
-def offer_journal(monkeypatch):
-    monkeypatch.setattr("microos.kv._memory.mirror.OFFERS_JOURNAL", True)
-
-
 def add_one(count):
     return count + 1
 
