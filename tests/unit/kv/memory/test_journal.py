@@ -125,6 +125,15 @@ def test_a_deleted_journal_costs_a_running_member_nothing():
     assert write(view, KEY, put(b"3"))
 
 
+def test_nothing_is_written_to_the_journal_of_a_deleted_table():
+    member = member_with()
+
+    del member.disk.tables[member.table.name]
+
+    with pytest.raises(FileNotFoundError, match="withdrawn"):
+        write(member.view(), KEY, put(b"1"))
+
+
 def test_a_successor_reports_a_deleted_journal():
     member = member_with(b"1")
     member.tables.remove_journal(member.table.name, 1)
