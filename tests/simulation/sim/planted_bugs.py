@@ -323,7 +323,7 @@ PLANTED_BUGS = (
         name="responds-before-publishing",
         breaks="A write is acknowledged while workers can still read the old value in place.",
         module="microos.kv._memory.driver",
-        text="self.mirror.publish()  # The response may reveal a change.",
+        text="self.mirror.publish(is_for_client=True)  # The response may reveal a change.",
         replacement="pass",
         scenario="tests/unit/kv/memory/test_mirror.py::"
         "test_a_bloated_table_is_replaced_without_a_gap",
