@@ -22,11 +22,11 @@ nft 'table bridge trial {
 """
 
 
-def reason_to_skip(trial: str = TRIAL) -> str:
+def reason_to_skip(trial: str = TRIAL, tools: Sequence[str] = REQUIRED_TOOLS) -> str:
     """Return why this machine cannot run the shell script `trial` in new namespaces, or an empty
     string if it can.
     """
-    for tool in REQUIRED_TOOLS:
+    for tool in tools:
         if shutil.which(tool) is None:
             return f"{tool} is not installed"
     tried = subprocess.run(isolated("sh", "-c", trial), text=True, capture_output=True, check=False)

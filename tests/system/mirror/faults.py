@@ -54,20 +54,25 @@ def wait_for_writes(workers: list[int]) -> None:
     def count(pid: int) -> int:
         path = Path(f"{pid}-0.history")
         lines = path.read_text().splitlines() if path.exists() else []
-        return sum("begun" not in line for line in lines)
+        return sum("ended" in line and "begun" not in line for line in lines)
 
     goals = {pid: count(pid) + 10 for pid in workers}
     eventually(lambda: all(count(pid) > goals[pid] for pid in workers), "writes", timeout=TIMEOUT)
 
 
-def wait_for_reads_in_place(workers: list[int]) -> None:
-    def count(pid: int) -> int:
-        path = Path(f"{pid}.reads")
+def wait_for_work_in_place(workers: list[int]) -> None:
+    def count(pid: int, operations: str) -> int:
+        path = Path(f"{pid}.{operations}")
         return int(path.read_text()) if path.exists() else 0
 
     wait_for_writes(workers)
-    goals = {pid: count(pid) + 200 for pid in workers}
-    eventually(lambda: all(count(pid) > goals[pid] for pid in workers), "reads", timeout=TIMEOUT)
+    more = {"reads": 200, "writes": 20}
+    goals = {(pid, each): count(pid, each) + more[each] for pid in workers for each in more}
+    eventually(
+        lambda: all(count(*counter) > goal for counter, goal in goals.items()),
+        "reads and writes in place",
+        timeout=TIMEOUT,
+    )
 
 
 def fill_the_disk() -> None:
@@ -88,18 +93,18 @@ def main() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=300m,mode=700", "tmpfs", DISK], check=True)
     workers = [start_worker(), start_worker()]
-    wait_for_reads_in_place(workers)
+    wait_for_work_in_place(workers)
 
     for _ in range(int(sys.argv[1])):
-        # A reader sleeps through the replacement of the agent.
+        # A worker sleeps through the replacement of the agent.
         suspend(workers[0])
-        wait_for_reads_in_place(workers[1:])
+        wait_for_work_in_place(workers[1:])
         workers.append(start_worker())
         os.kill(workers[0], signal.SIGCONT)
-        wait_for_reads_in_place(workers)
+        wait_for_work_in_place(workers)
         suspend(workers[2])
         os.kill(agent(), signal.SIGKILL)
-        wait_for_reads_in_place(workers[:2])
+        wait_for_work_in_place(workers[:2])
         os.kill(workers[2], signal.SIGCONT)
         os.kill(workers.pop(0), signal.SIGKILL)
 
@@ -107,15 +112,15 @@ def main() -> None:
             suspend(agent())
             time.sleep(0.1)  # This is the fault, and nothing depends on its length.
             os.kill(agent(), signal.SIGCONT)
-            wait_for_writes(workers)
+            wait_for_work_in_place(workers)
 
     fill_the_disk()
     wait_for_writes(workers)
     (DISK / "filler").unlink()
     eventually(has_table, "the table is back", timeout=TIMEOUT)
-    wait_for_reads_in_place(workers)
+    wait_for_work_in_place(workers)
 
-    # Another reader sleeps while the cluster grows.
+    # Another worker sleeps while the cluster grows.
     suspend(workers[1])
     others = [start_worker(Path("second"), 7010), start_worker(Path("third"), 7020)]
     wait_for_writes(others)

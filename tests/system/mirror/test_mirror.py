@@ -1,28 +1,29 @@
-"""Real workers read their agent's keys in place, and those outlive a killed container."""
+"""Real workers use their agent's keys in place, and those outlive a killed container."""
 
 import json
 import os
 import subprocess
 import sys
 from collections import defaultdict
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.servers.programs import program
 from tests.support.simulator.checkers.linearizability import Step, first_impossible
 from tests.system.chaos.isolation import isolated, reason_to_skip
+from tests.system.mirror.worker import ALL_KEYS, COUNTER
 
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[3]
+TOOLS = ("unshare", "mount", "ip")
 
 
 @pytest.fixture(autouse=True)
 def _needs_namespaces() -> None:
-    program("nft")
-    if reason := reason_to_skip():
+    if reason := reason_to_skip("ip link set lo up", TOOLS):
         pytest.skip(reason)
 
 
@@ -54,10 +55,23 @@ def test_histories_are_linearizable_through_kills_pauses_a_full_disk_and_growth(
         *lines, _cut_off = path.read_text().split("\n")
         for fields in map(json.loads, lines):
             histories[fields.pop("key")].setdefault(fields["label"], {}).update(fields)
+    check_increments(list(histories.pop(ALL_KEYS.index(COUNTER)).values()))
     assert len(histories) == 3
     for history in histories.values():
-        assert first_impossible(Step(**fields) for fields in history.values()) is None, log
+        steps = [Step(**fields) for fields in history.values() if "is_void" not in fields]
+        assert first_impossible(steps) is None, log
     assert "kv.keys_not_saved" in log
+
+
+def check_increments(increments: list[dict[str, Any]]) -> None:
+    """Require that each total was reached once and in order, and that no other was made up."""
+    counted = sorted((each for each in increments if "total" in each), key=itemgetter("total"))
+    assert len({each["total"] for each in counted}) == len(counted)
+    assert counted[-1]["total"] <= len(increments)
+    latest_start = 0.0
+    for each in counted:
+        assert each["ended"] >= latest_start
+        latest_start = max(latest_start, each["begun"])
 
 
 VISIT = """
@@ -98,7 +112,7 @@ def test_keys_outlive_a_killed_container_but_a_copy_needs_a_clean_stop(tmp_path:
 def test_a_file_that_was_not_closed_is_not_trusted_after_a_remount(tmp_path: Path) -> None:
     mount = f"mount -o loop {tmp_path}/image {tmp_path}/disk"
     create = f"cd {tmp_path} && mkdir disk && truncate -s 200M image && mkfs.ext4 -q image"
-    if reason := reason_to_skip(f"{create} && {mount}"):
+    if reason := reason_to_skip(f"{create} && {mount}", TOOLS):
         pytest.skip(reason)
 
     assert visit(tmp_path, "disk/volume", "killed", setup=mount) == (1, False)
