@@ -36,7 +36,7 @@ from microos.raft.entry import (
 )
 from microos.task._queue.state_machine import TaskStateMachine
 from tests.project.compatibility.formats.archives import unpack
-from tests.project.compatibility.test_formats import SETTINGS, Fixture, simulate, start
+from tests.project.compatibility.formats.opening import SETTINGS, Fixture, simulate, start
 
 OLD_FORMATS = range(1, FORMAT)
 
