@@ -14,11 +14,7 @@ from microos.ring.mirror import POSITION
 from tests.support.simulator.scenario import Cluster
 from tests.unit.kv.memory.test_mirror import AGENT, MirroredSite
 
-pytestmark = [
-    pytest.mark.sim,
-    pytest.mark.slow,
-    pytest.mark.guarantee("restarting-one-machine", "Writes in place"),
-]
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 
 def add_one(count):
@@ -103,6 +99,7 @@ class JournaledSite(MirroredSite):
         assert await self.sessions().get_many(["put", "deleted"], timeout=30.0) == {}
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Writes in place")
 def test_writes_need_no_agent():
     site = JournaledSite()
 
@@ -275,6 +272,7 @@ def test_records_survive_a_kill_of_the_agent_and_so_do_those_made_without_one():
     site.run(steps)
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Writes in place")
 def test_records_survive_a_kill_of_everything():
     site = JournaledSite()
 
@@ -289,6 +287,7 @@ def test_records_survive_a_kill_of_everything():
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.guarantee("restarting-one-machine", "Writes in place")
 def test_a_torn_append_costs_nothing_but_a_request(is_killed):
     site = JournaledSite()
 
@@ -306,6 +305,7 @@ def test_a_torn_append_costs_nothing_but_a_request(is_killed):
     site.run(steps)
 
 
+@pytest.mark.guarantee("restarting-one-machine", "Writes in place")
 def test_a_full_disk_sends_writes_to_the_agent_which_keeps_the_records():
     site = JournaledSite()
 
@@ -324,6 +324,7 @@ def test_a_full_disk_sends_writes_to_the_agent_which_keeps_the_records():
 
 
 @pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.guarantee("restarting-one-machine", "Writes in place")
 def test_a_damaged_record_is_reported_as_a_loss(is_running):
     site = JournaledSite()
 
@@ -354,6 +355,7 @@ def test_a_damaged_record_is_reported_as_a_loss(is_running):
 
 
 @pytest.mark.parametrize("is_sealed", [False, True])
+@pytest.mark.guarantee("restarting-one-machine", "Writes in place")
 def test_records_survive_a_power_cut_after_a_stop_has_begun(is_sealed):
     site = JournaledSite()
 
@@ -406,6 +408,7 @@ def test_no_write_is_lost_while_the_table_is_replaced():
 
 
 @pytest.mark.seeds(2)
+@pytest.mark.guarantee("restarting-one-machine", "Writes in place")
 def test_no_write_is_lost_while_the_cluster_grows_to_three_machines(seed):
     site = JournaledSite(hosts=3)
 
@@ -424,6 +427,7 @@ def test_no_write_is_lost_while_the_cluster_grows_to_three_machines(seed):
 
 
 @pytest.mark.seeds(2)
+@pytest.mark.guarantee("restarting-one-machine", "Writes in place")
 def test_increments_by_every_route_count_exactly_once_across_kills(seed):
     site = JournaledSite()
     random = Random(seed)
