@@ -199,8 +199,11 @@ class _SavedValues(Mapping[bytes, bytes]):
 
     def __getitem__(self, key: bytes) -> bytes:
         stored_key, _ = _split(key)
-        batch, _ = self._read_from(stored_key)
-        return batch[key]
+        with self._open() as environment, environment.begin() as transaction:
+            record = transaction.get(stored_key)
+            if record is None:
+                raise KeyError(key)
+            return _item_of(stored_key, record)[1]
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:  # type: ignore[override]
         start: bytes | None = b""

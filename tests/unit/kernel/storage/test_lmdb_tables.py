@@ -5,6 +5,7 @@ import random
 import shutil
 import subprocess
 import sys
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -69,8 +70,25 @@ def test_a_table_behaves_like_a_dictionary(batches: list[dict[bytes, bytes | Non
 
         expected = {key: value for key, value in model.items() if value is not None}
         assert tables.load(NAME) == (expected, True)
+        assert list(map(tables.load(NAME).values.get, KEYS)) == list(map(expected.get, KEYS))
         tables.remove(NAME)
         assert not os.listdir(directory)
+
+
+def test_looking_up_a_saved_value_reads_no_others(tmp_path: Path) -> None:
+    tables = LmdbTables(tmp_path)
+    with closing(tables.create(NAME, SIZE)) as table:
+        table.write({b"%d" % number: bytes(1000) for number in range(200)})
+    values = tables.load(NAME).values
+
+    tracemalloc.start()
+    try:
+        assert (values.get(b"0"), values.get(b"00")) == (bytes(1000), None)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 100 * limits.KIB
 
 
 @pytest.mark.slow
