@@ -242,15 +242,15 @@ class EntryStore:
         if self.size + len(name) + len(entry) + OVERHEAD_MAX <= size_limit:
             return True  # Far from the limit, the exact cost doesn't matter.
         if self._evictable and not is_tombstone(entry):
-            self.evict(cost_of(name, entry))
+            self.evict(cost_of(name, entry), spared=0)
         return self.has_room(slot, name, entry)
 
-    def evict(self, needed: int = 0) -> None:
-        """Evict values until `needed` more bytes leave the tombstones' reserve free."""
+    def evict(self, needed: int, *, spared: int) -> None:
+        """Evict all but `spared` values, until `needed` more bytes leave the reserve free."""
         if self._peeked:
             self.apply_peeks()
         size_limit = self.size_max - self.size_max // TOMBSTONE_RESERVE - needed
-        while self._evictable and self.size - self.tombstone_size > size_limit:
+        while len(self._evictable) > spared and self.size - self.tombstone_size > size_limit:
             oldest, oldest_slot = self._least_recently_used()
             self.apply(oldest_slot, oldest, to_tombstone(self._slots[oldest_slot][oldest]))
             self.evicted += 1

@@ -126,7 +126,7 @@ class Segments:
         # Nothing is evicted during a segment, and no record can be refused. So it is only as long
         # as the free memory allows, and the member itself takes the writes that fill the store up.
         store = replica.store
-        store.evict()
+        store.evict(0, spared=1)  # As after a request, the latest value stays until another write.
         room = (store.size_max - store.size) // GROWTH_MAX
         reserved = self._reserved_names()
         if room < ROOM_MIN or len(reserved) > RESERVED_MAX:
