@@ -8,6 +8,7 @@ Source: write(2), on `O_APPEND` and the atomicity of file offsets.
 Threads: any. They share a file offset, so a lock keeps each append together with reading it.
 """
 
+import errno
 import mmap
 import os
 from threading import Lock
@@ -19,6 +20,10 @@ from microos._kernel.storage.tables import AppendError
 FILE_SYSTEMS = (b"ext2", b"ext3", b"ext4", b"xfs", b"tmpfs", b"overlay")
 """Where journals work. A network file system doesn't order appends, and on a copy-on-write one, a
 store to the mapped head is fatal when the disk is full."""
+
+REFUSALS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EBADF)
+"""The errors of a write that hasn't happened. Any other may come after the data is in the file,
+from a failing disk or from the application's signal handler."""
 
 LOCK_TIMEOUT = 0.02
 """Seconds to wait for another thread's append, which may be stalled, or interrupted by a signal."""
@@ -48,8 +53,8 @@ class AppendedFile:
             try:
                 size = os.write(self._descriptor, data)
             except OSError as error:
-                if error.errno is None:
-                    raise  # A signal handler raised this, perhaps after the write.
+                if error.errno not in REFUSALS:
+                    raise
                 raise AppendError(error.errno, error.strerror) from error
             if size < len(data):
                 raise AppendError("the disk is full")

@@ -37,7 +37,10 @@ class JournalFile(Protocol):
     """The first bytes of the file, which all processes share and may change."""
 
     def append(self, data: bytes) -> int:
-        """Add to the file, and return the offset at which `data` ends, or raise `AppendError`."""
+        """Add to the file, and return the offset at which `data` ends, or raise `AppendError`.
+
+        After any other `OSError`, all of `data` may be in the file.
+        """
 
     def read(self, offset: int, size: int) -> bytes:
         """Return `size` bytes, or fewer at the end of the file."""

@@ -262,6 +262,9 @@ class RingBucket[T](Bucket[T]):
                 key, deadline, has_written=False
             )  # The error tells of the key's state.
             raise
+        except BaseException as error:
+            self._keep_order_after(error)
+            raise
         finally:
             self._invalidate((key,))  # Even a failed or cancelled write may have taken effect.
         await self._confirm(key, deadline, has_written=True, consistency_one=consistency_one)
@@ -311,6 +314,9 @@ class RingBucket[T](Bucket[T]):
             except MicroosError as error:
                 # Raising it would hide that the earlier batches may have been written.
                 results += [error] * len(batch)
+            except BaseException as error:
+                self._keep_order_after(error)
+                raise
             finally:
                 # Even a failed or cancelled write may have taken effect.
                 self._invalidate(key for key, _ in batch)
@@ -469,6 +475,15 @@ class RingBucket[T](Bucket[T]):
             return None
         self._check("kv.write")
         return mirror
+
+    def _keep_order_after(self, error: BaseException) -> None:
+        """Keep a put that was cancelled, or may be retried, from overwriting later writes."""
+        # Its version comes from our clock, but those of a segment date from when it was opened. The
+        # put would end the segment by arriving. As long as it hasn't, we have to do that.
+        mirror = self._driver.mirror_reader
+        is_undecided = isinstance(error, UncertainError) or not isinstance(error, Exception)
+        if is_undecided and mirror is not None and mirror.is_available():
+            mirror.end_segment()
 
     def _write_in_place(
         self,

@@ -8,8 +8,9 @@
 A record is an operation rather than its result, and its version is its place in the file. So one
 append decides a write, and nobody needs a lock. Records count only within their *segment*, which
 the member opens by committing a `JournalPosition`. It ends at the first of these: a *fence*, which
-the member appends before it touches its store; a bad frame; its `limit`. An incomplete frame at the
-end of the file is no end yet, because its append may be in progress.
+the member appends before it touches its store, and a worker when it gives up on a put; a bad frame;
+its `limit`. An incomplete frame at the end of the file is no end yet, because its append may be in
+progress.
 
 The file begins with a head that all processes map, and continues with frames:
 

@@ -22,6 +22,7 @@ from microos._base.types import Version
 from microos._kernel.storage.tables import AppendError, JournalFile, TableDirectory, TableReader
 from microos.errors import UncertainError
 from microos.kv._memory.journal import (
+    FENCE,
     HEAD_SIZE,
     IS_DAMAGED,
     IS_RETIRED,
@@ -150,6 +151,13 @@ class JournalView:
                 return outcome
         return None
 
+    def end_segment(self) -> None:
+        """Send all workers' writes to the member, until it opens another segment."""
+        backlog, _ = self._read_table(POSITION)
+        if backlog is not None and not backlog.has_ended:
+            backlog.file.append(FENCE)
+            backlog.has_ended = True
+
     def _read_table(self, key: bytes) -> tuple[_Backlog | None, bytes | None]:
         """Return what the table lacks, and a key's value, as of the same commit."""
         for _ in range(ATTEMPTS):
@@ -232,26 +240,27 @@ class JournalView:
         except OSError as error:
             return UncertainError(
                 "the write may or may not have taken effect, because the member's file can't be "
-                f"read ({error}); read the key to find out"
+                f"used ({error}); read the key to find out"
             )
         return outcome
 
     def _append(self, file: JournalFile, frame: bytes) -> int | None:
         """Return where the frame ends, or None if it hasn't been appended."""
         started = self._timer()
+        end = None
         try:
             end = file.append(frame)
         except AppendError:
-            end = None
-        now = self._timer()
-        if end is not None and now - started < SLOW_APPEND:
-            self._stalls = 0
-            return end
-
-        # The member can do without the disk. But one slow append only shows a busy processor.
-        if self._stalls:
-            self._resume_at = now + STALL_BACKOFF.delay(self._stalls - 1)
-        self._stalls += 1
+            pass
+        finally:
+            now = self._timer()
+            if end is not None and now - started < SLOW_APPEND:
+                self._stalls = 0
+            else:
+                # The member can do without the disk. But one slow append only shows a busy CPU.
+                if self._stalls:
+                    self._resume_at = now + STALL_BACKOFF.delay(self._stalls - 1)
+                self._stalls += 1
         return end
 
 

@@ -180,6 +180,15 @@ class MirrorReader:
             span.end()
         return outcome
 
+    def end_segment(self) -> None:
+        """Do `JournalView.end_segment`, unless the table can't be used."""
+        mirror = self._mirror
+        try:
+            if mirror is not None:
+                mirror.view.end_segment()
+        except OSError as error:
+            self._close_after(error)
+
     def _close_after(self, error: OSError) -> None:
         if isinstance(error, TimeoutError):
             raise error  # No file raises this, but a handler of SIGALRM often does.

@@ -1,5 +1,6 @@
 """Real and simulated journals give appends one order, and can shut their writers out."""
 
+import errno
 import os
 import subprocess
 import sys
@@ -88,6 +89,23 @@ def test_there_is_no_journal_on_a_network_file_system(real, tmp_path, monkeypatc
 
     assert real.create_journal(NAME, 1, HEAD) is None
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ETIMEDOUT, None])
+def test_an_error_that_may_follow_a_whole_append_is_not_a_failed_append(real, monkeypatch, number):
+    file = real.create_journal(NAME, 1, HEAD)
+    write = os.write
+
+    def write_and_fail(descriptor, data):
+        write(descriptor, data)
+        raise OSError(number, "from a sync, or from a signal handler")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", write_and_fail)
+        with pytest.raises(OSError, match="signal handler") as raised:
+            file.append(b"a")
+
+    assert not isinstance(raised.value, AppendError)
 
 
 FAILING_APPENDS = f"""

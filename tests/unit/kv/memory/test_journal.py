@@ -170,6 +170,33 @@ def test_appends_that_keep_stalling_send_writes_to_the_member_for_a_while():
     assert write(view, KEY, put(b"1"))
 
 
+def test_appends_that_keep_raising_are_uncertain_and_then_left_to_the_member():
+    member = member_with()
+    view = member.view()
+
+    def fail_after_the_append():
+        if member.journal.unfinished:
+            raise OSError("the disk has failed")
+
+    member.table.on_step = fail_after_the_append
+
+    outcomes = [write(view, KEY, put(b"1")) for _ in range(3)]
+
+    assert [type(each) for each in outcomes] == [UncertainError, UncertainError, type(None)]
+
+
+@pytest.mark.parametrize("end", ENDINGS)
+def test_a_worker_can_end_a_segment_for_all_and_keep_its_records(end):
+    member = member_with(b"1")
+
+    member.view().end_segment()
+
+    assert write(member.view(), KEY, put(b"2")) is None
+    assert value_of(member.view().read(KEY)) == b"1"
+    end(member)
+    assert value_of(member.stored(KEY)) == b"1"
+
+
 def test_only_the_member_decides_that_a_key_has_expired():
     member = member_with()
     view = member.view()

@@ -111,6 +111,8 @@ class Interleaving:
             call = self.new_call()
             try:
                 view = view or self.member.view(lambda: self.time / 1000)
+                if self.random.random() < 0.01:
+                    view.end_segment()
                 if call.operation is None:
                     self.finish(call, view.read(call.name))
                 elif (outcome := write(view, call.name, call.operation)) is not None:

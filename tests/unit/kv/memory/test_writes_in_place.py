@@ -1,6 +1,7 @@
 """Workers write their agent's keys in place, and can't tell the difference."""
 
 from collections import Counter
+from contextlib import suppress
 from functools import partial
 from random import Random
 
@@ -120,6 +121,39 @@ def test_writes_need_no_agent():
     site.run(steps)
 
 
+async def time_out(write):
+    with pytest.raises(UncertainError) as raised:
+        await write(timeout=0.2)
+    return raised.value.facts["version"]
+
+
+async def cancel(write):
+    with trio.move_on_after(0.2) as scope:
+        await write()
+    assert scope.cancelled_caught
+
+
+@pytest.mark.parametrize("give_up", [time_out, cancel])
+def test_a_request_that_was_given_up_does_not_undo_a_later_write(give_up):
+    site = JournaledSite()
+
+    async def steps():
+        site.cluster.pause(site.agents[AGENT], 1.0)
+        put = partial(site.sessions(0).put, "bob", "x" * 40_000)
+        version = await give_up(put)
+
+        await site.sessions(1).delete("bob")
+
+        await site.cluster.sleep(1.5)
+        if version is not None:
+            with suppress(UncertainError):
+                await put(version=version)
+        assert not await site.sessions(0).exists("bob")
+        await site.wait_for_writes_in_place()
+
+    site.run(steps)
+
+
 def test_the_agent_reads_and_lists_what_it_has_yet_to_apply():
     site = JournaledSite()
 
@@ -210,6 +244,21 @@ def test_a_cache_that_is_filled_in_place_stays_within_the_limit():
         assert statistics.bytes_kept < statistics.bytes_max
         assert in_place[11] > 50
         assert await pages.exists("1199")
+
+    site.run(steps)
+
+
+def test_a_cached_value_can_be_read_back_when_others_nearly_fill_the_store():
+    site = JournaledSite(memory=2 * 2**20)
+
+    async def steps():
+        await site.sessions().put_many({str(number): "x" * 10_000 for number in range(175)})
+        await site.cluster.sleep(0.1)
+        pages = site.cluster[0].kv.bucket("pages", str, evict=True)
+
+        await pages.put("home", "welcome")
+
+        assert await pages.get("home") == "welcome"
 
     site.run(steps)
 
