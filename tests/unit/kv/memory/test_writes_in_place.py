@@ -13,7 +13,7 @@ from microos._node.internals import features_of
 from microos.kv._memory.segments import WANTED_FOR
 from microos.ring.mirror import POSITION
 from tests.support.simulator.scenario import Cluster
-from tests.unit.kv.memory.test_mirror import AGENT, MirroredSite
+from tests.unit.kv.memory.mirrored_site import AGENT, MirroredSite
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
