@@ -25,6 +25,7 @@ import fcntl
 import mmap
 import os
 import re
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
@@ -56,6 +57,9 @@ READ_BYTES = 256 * limits.KIB
 
 LOCK_SIZE = 128 * limits.KIB
 """This has room for about 2,000 concurrent readers."""
+
+POLL_INTERVAL = 0.0001
+"""Seconds between looks for the next commit, which LMDB doesn't announce."""
 
 KEY_MAX = 511
 KEY_START = KEY_MAX - sha256().digest_size
@@ -370,6 +374,14 @@ class LmdbReader:
             self._state[IS_DAMAGED] = 1
             raise OSError("a value is damaged")
         return commit, value
+
+    def wait_for_write(self, latest: int, timeout: float) -> bool:
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL)
+            if self.read(b"any key")[0] != latest:
+                return True
+        return False
 
     def mark(self, key: bytes) -> None:
         index = xxh3(key) % MARKS

@@ -87,6 +87,9 @@ class TableReader(Protocol):
     def read(self, key: bytes) -> tuple[int, bytes | None]:
         """Return a number that identifies the latest write, and the key's value after it."""
 
+    def wait_for_write(self, latest: int, timeout: float) -> bool:
+        """Block until `read` gives another number than `latest`, and return whether it does."""
+
     def mark(self, key: bytes) -> None:
         """Let the writer know that a key is in use."""
 

@@ -53,6 +53,14 @@ ENTRY_MAX = 32 * limits.KIB
 ATTEMPTS = 3
 """How often an operation starts, if the member keeps moving on in the middle of it."""
 
+WRITE_ATTEMPTS = 16
+COMMIT_WAIT = 0.002
+"""How often a write looks for an open segment, and the seconds that it waits for the next one.
+
+The member opens it within a moment. If we sent a request instead, that would end the next segment,
+and make other workers send theirs, so that four busy workers would never write in place again.
+"""
+
 SLOW_APPEND = 0.1
 """Seconds after which an append counts as stalled."""
 
@@ -109,8 +117,15 @@ class JournalView:
 
     def accepts(self, bucket: bytes, name: bytes) -> bool:
         """Return whether `write` is likely to take a small entry for this key."""
-        backlog, _ = self._read_table(POSITION)
-        return backlog is not None and self._size_if_open(backlog, bucket, name) is not None
+        for _ in range(ATTEMPTS):
+            backlog, _ = self._read_table(POSITION)
+            if backlog is None:
+                break
+            if self._size_if_open(backlog, bucket, name) is not None:
+                return True
+            if not self._wait_for_successor(backlog):
+                break
+        return False
 
     def write(
         self,
@@ -133,9 +148,13 @@ class JournalView:
         expected = None if condition is None else condition.to_bytes(VERSION_SIZE)
         is_conditional = expected is not None or increment is not None
         tried = None
-        for _ in range(ATTEMPTS):
+        for _ in range(WRITE_ATTEMPTS):
             backlog, stored = self._read_table(name if is_conditional else POSITION)
-            if backlog is None or backlog is tried:
+            if backlog is None:
+                break
+            if backlog is tried:
+                if self._wait_for_successor(backlog):
+                    continue
                 break
             tried = backlog
             size = self._size_if_open(backlog, bucket, name)
@@ -157,6 +176,16 @@ class JournalView:
         if backlog is not None and not backlog.has_ended:
             backlog.file.append(FENCE)
             backlog.has_ended = True
+
+    def _wait_for_successor(self, backlog: _Backlog) -> bool:
+        """If a backlog takes no more records, return whether a commit replaces it in a moment."""
+        if backlog.is_abandoned or not (backlog.has_ended or backlog.is_full):
+            return False
+        commit, latest = self._latest
+        if latest is not backlog or self._table.wait_for_write(commit, COMMIT_WAIT):
+            return True
+        backlog.is_abandoned = True  # The member may be paused, so no other write waits for it.
+        return False
 
     def _read_table(self, key: bytes) -> tuple[_Backlog | None, bytes | None]:
         """Return what the table lacks, and a key's value, as of the same commit."""
@@ -198,7 +227,10 @@ class JournalView:
             size = backlog.file.size()
         except FileNotFoundError:
             return None
-        return size if position.offset <= size <= position.full_at else None
+        if position.offset <= size <= position.full_at:
+            return size
+        backlog.is_full = True
+        return None
 
     def _write_record(
         self, backlog: _Backlog, record: JournalRecord, stored: bytes | None, size: int
@@ -222,6 +254,7 @@ class JournalView:
 
         frame = frame_of(record)
         if backlog.has_ended or size + len(frame) > position.limit:
+            backlog.is_full = True
             return None
         backlog.head[touched] = 1
         try:
@@ -275,6 +308,9 @@ class _Backlog:
         self.offset = position.offset
         """All records before this offset are in `_records`. A slower thread may set it back."""
         self.has_ended = False
+        self.is_full = False
+        self.is_abandoned = False
+        """Whether a writer has waited for the next commit in vain."""
         self._records: dict[bytes, dict[bytes, tuple[bytes, JournalRecord]]] = {}
         """Each key's records in order. They are keyed by version, as two threads may add one."""
         self._folded: dict[bytes, tuple[int, bytes | None]] = {}

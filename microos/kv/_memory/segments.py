@@ -30,11 +30,17 @@ from microos.ring.replica import Replica
 WANTED_FOR = 60.0
 """Seconds after a worker's last write for which segments are opened."""
 
-EMPTY_SEGMENT_INTERVAL = 0.02
-"""Minimum seconds from opening a segment that stays empty to opening the next one.
+EMPTY_SEGMENTS_MAX = 64
+REST = 0.5
+"""After this many empty segments in a row, we open none for this many seconds.
 
 If all writes need the member, such as those of large values, each would otherwise pay for a fence.
+But one empty segment proves nothing. Each busy worker may have a request on its way, which ends the
+segment before anyone can use it, and if we rested then, they would go on sending requests forever.
 """
+
+REFUSED_DELAY = 0.02
+"""Seconds until the next attempt, if the store is too full or has too many reserved names."""
 
 RETRY_DELAY = 2.0
 """Seconds after a failure to open a segment before the next attempt."""
@@ -84,6 +90,7 @@ class Segments:
         self._lender: Replica | None = None
         """The replica whose store is lent out, while a segment is open."""
         self._applied_at_opening = 0
+        self._empty_segments = 0
         self._opens_from = -inf
         self._wanted_until = -inf
         self._unbatched = 0
@@ -121,7 +128,7 @@ class Segments:
         journal = self._journal
         assert journal is not None
         now = self._clock.now()
-        self._opens_from = now + EMPTY_SEGMENT_INTERVAL
+        self._opens_from = now + REFUSED_DELAY
 
         # Nothing is evicted during a segment, and no record can be refused. So it is only as long
         # as the free memory allows, and the member itself takes the writes that fill the store up.
@@ -155,8 +162,12 @@ class Segments:
         if error is not None:
             self._on_lost(error)
         self._count_records()
-        if self._applied > self._applied_at_opening:
-            self._opens_from = -inf
+        is_empty = self._applied <= self._applied_at_opening
+        self._empty_segments = self._empty_segments + 1 if is_empty else 0
+        self._opens_from = -inf
+        if self._empty_segments == EMPTY_SEGMENTS_MAX:
+            self._empty_segments = 0
+            self._opens_from = self._clock.now() + REST
         self._changed.set()
 
     def _count_records(self) -> None:

@@ -155,6 +155,9 @@ class SimulatedTable:
         self.on_step()
         return result
 
+    def wait_for_write(self, latest: int, timeout: float) -> bool:
+        return self.read(b"")[0] != latest  # No time passes, but a read lets others take a step.
+
     def mark(self, key: bytes) -> None:
         self._marks.add(key)
 
