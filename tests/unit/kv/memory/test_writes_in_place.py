@@ -542,3 +542,21 @@ def test_writes_that_all_need_the_agent_rarely_pay_for_a_fence():
         assert len(positions) <= 3 + 60 * (site.cluster.now - started) < 100
 
     site.run(steps)
+
+
+def test_busy_writers_return_to_writing_in_place_after_requests():
+    site = JournaledSite()
+    outcomes = []
+
+    async def write(number):
+        await site.sessions(number % 2).put(f"large-{number}", "x" * 40_000)  # This is a request.
+        for _ in range(20):
+            outcomes.append(await site.is_in_place(site.sessions(number % 2).put(f"{number}", "")))
+
+    async def steps():
+        async with trio.open_nursery() as nursery:
+            for number in range(8):
+                nursery.start_soon(write, number)
+        assert outcomes.count(False) <= len(outcomes) / 4
+
+    site.run(steps)
