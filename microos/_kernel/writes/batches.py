@@ -156,7 +156,8 @@ class BatchWriter[T, R]:
                 # thread's request moves to the node's.
                 await self._transport.paths.run(self._submit_on, target, request, needs_loop=True)
         finally:
-            self._requests.discard(request)
+            # `discard` is a Python call, which Ctrl-C could interrupt before it has done anything.
+            self._requests.pop(request, None)
 
         # Both branches leave their result or error in the request, instead of returning it.
         if isinstance(request.outcome, Exception):
