@@ -791,12 +791,14 @@ class Bucket[T](Handle):
             (1, 11)
         """
         if self._can_increment(amount):
-            arguments = key, encode_key(key), amount, validate_ttl(ttl)
+            encoded_key, new_ttl = encode_key(key), validate_ttl(ttl)
+            wait = self._resolve_timeout(timeout)
             try:
-                in_place = self._increment_in_place(*arguments, self._resolve_timeout(timeout))
+                in_place = self._increment_in_place(key, encoded_key, amount, new_ttl, wait)
                 if in_place is not None:
                     return await in_place
                 with self._turn(self._kind("increments"), timeout) as turn:
+                    arguments = key, encoded_key, amount, new_ttl
                     return await turn.write(0, self._send_increment, *arguments)
             except RejectedError as error:
                 # The storage takes an integer with a secret marker for another type. Nothing was

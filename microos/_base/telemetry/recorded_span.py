@@ -266,7 +266,8 @@ class RecordedSpan(msgspec.Struct, eq=False, gc=False):
         """End the span, buffer it, and decide whether its trace is worth storing."""
         # Every operation passes through here, so the common case calls as little as it can.
 
-        self._leave(kind)
+        if self._context_token is not None:
+            self._leave(kind)
 
         trace = self.trace
         recorder = trace.recorder

@@ -47,7 +47,7 @@ class AppendedFile:
         self._finalizer()
 
     def append(self, data: bytes) -> int:
-        if not self._lock.acquire(timeout=LOCK_TIMEOUT):
+        if not self._lock.acquire(True, LOCK_TIMEOUT):
             raise AppendError("another thread's append hasn't returned")
         try:
             try:

@@ -556,6 +556,8 @@ class Turn:
 
     def set_size(self, size: int) -> None:
         """Report the size of an admitted write that is now being sent."""
+        if self.lane is None:
+            return  # This only saves a write in place the lock.
         queue = self._queue
         with shared_state.lock:
             lane = self.lane

@@ -80,10 +80,12 @@ class RingBucket[T](Bucket[T]):
         self._seed = seed_of(self.name)
         self._prefix = name_of(self.name, b"")
         self._get_span = f"get {self.name}"
+        self._plain_increment = self._increment_of(1, None)
 
-    def _check(self, operation: str) -> None:
+    def _check(self, *operations: str) -> None:
         if self._access.guards_data or self._is_guarded:
-            require_access(self._access, operation, self.name)
+            for operation in operations:
+                require_access(self._access, operation, self.name)
         if self._is_affected_by_move():
             self._durable.require_in_place(self.name, is_on_engine=False)
         if self.name in self._durable.names:
@@ -382,8 +384,7 @@ class RingBucket[T](Bucket[T]):
 
         This goes through the update combiner, which lets concurrent updates of a key share a write.
         """
-        self._check("kv.write")
-        self._check("kv.read")
+        self._check("kv.write", "kv.read")
         slot = slot_of(self._seed, key)
         name = self._prefix + key
         driver = self._driver
@@ -413,8 +414,7 @@ class RingBucket[T](Bucket[T]):
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
     ) -> int:
         """Have the key's coordinator add `amount` to a counter, and return the new total."""
-        self._check("kv.write")
-        self._check("kv.read")  # The total reveals the value.
+        self._check("kv.write", "kv.read")  # The total reveals the value.
 
         slot = slot_of(self._seed, encoded_key)
         name = self._prefix + encoded_key
@@ -467,13 +467,13 @@ class RingBucket[T](Bucket[T]):
 
     # Writes in place. They make the same checks as a request, before and after.
 
-    def _mirror_for_writes(self) -> MirrorReader | None:
-        """Return the member's table if a write in place is worth trying, and is authorized."""
+    def _mirror_for_writes(self, *operations: str) -> MirrorReader | None:
+        """Return the member's table if a write in place is worth trying, after `_check`."""
         mirror = self._driver.mirror_reader
         # A thread that mustn't write gets the right error from the request that it tries instead.
         if mirror is None or not mirror.is_available() or not may_operate():
             return None
-        self._check("kv.write")
+        self._check(*operations)
         return mirror
 
     def _keep_order_after(self, error: BaseException) -> None:
@@ -494,7 +494,7 @@ class RingBucket[T](Bucket[T]):
         consistency_one: bool,
         wait: float,
     ) -> Awaitable[Version] | None:
-        mirror = self._mirror_for_writes()
+        mirror = self._mirror_for_writes("kv.write")
         if mirror is None or (value is not None and len(value) > ENTRY_MAX):
             return None
         if condition is None:
@@ -509,11 +509,11 @@ class RingBucket[T](Bucket[T]):
     def _increment_in_place(
         self, key: str | bytes, encoded_key: bytes, amount: int, ttl: float | None, wait: float
     ) -> Awaitable[int] | None:
-        mirror = self._mirror_for_writes()
+        mirror = self._mirror_for_writes("kv.write", "kv.read")
         if mirror is None:
             return None
-        self._check("kv.read")
-        increment = self._increment_of(amount, ttl)
+        is_plain = amount == 1 and ttl is None  # This only saves time.
+        increment = self._plain_increment if is_plain else self._increment_of(amount, ttl)
         outcome = self._append(mirror, f"incr {self.name}", encoded_key, b"", None, increment)
         if outcome is None:
             return None
@@ -526,7 +526,7 @@ class RingBucket[T](Bucket[T]):
         self, key: bytes, change: Callable[[bytes | None], bytes], turn: Turn, run: Executor
     ) -> bool:
         """Make one attempt. After a conflict, the key's coordinator gives each update its turn."""
-        mirror = self._mirror_for_writes()
+        mirror = self._mirror_for_writes("kv.write", "kv.read")
         name = self._prefix + key
         if mirror is None or not mirror.accepts(self._prefix, name):
             return False
@@ -536,7 +536,6 @@ class RingBucket[T](Bucket[T]):
             is_inline or (front_end and (front_end.is_blocking or front_end.owns_running_loop()))
         ):
             return False  # The function belongs to another event loop.
-        self._check("kv.read")
 
         # Yield first, so that no other task of this loop comes between the read and the write.
         if front_end is None or not front_end.is_blocking:
@@ -548,7 +547,7 @@ class RingBucket[T](Bucket[T]):
         if entries is None or len(entries[0] or b"") > ENTRY_MAX:
             return False
 
-        compute: Callable[[], bytes] = partial(copy_context().run, partial(change, entries[0]))
+        compute: Callable[[], bytes] = partial(copy_context().run, change, entries[0])
         try:
             after = compute() if is_inline else front_end.call_function(compute, turn.timeout)
         except Exception:
@@ -560,7 +559,7 @@ class RingBucket[T](Bucket[T]):
         value, ttl_ms, condition, keeps_expiry = write_of_update(entries[0], after)
         entry = conditional_entry(value, ttl_ms, self._flags, keeps_expiry=keeps_expiry)
         outcome = None
-        if self._mirror_for_writes():  # The caller's rights or time may have run out since.
+        if self._mirror_for_writes("kv.write"):  # The caller's rights or time may have run out.
             outcome = self._append(mirror, span_name, key, entry, condition, None)
         if outcome is None or isinstance(outcome, ConflictError):
             turn.deduct(self._clock.now() - started_at)
@@ -646,7 +645,7 @@ class MovingBucket[T](RingBucket[T]):
 class InternalBucket[T](RingBucket[T]):
     """One of the platform's own buckets. The feature that uses it authorizes its callers."""
 
-    def _check(self, operation: str) -> None:
+    def _check(self, *operations: str) -> None:
         pass
 
     def _must_look(self) -> bool:

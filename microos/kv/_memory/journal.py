@@ -40,12 +40,13 @@ Source: Balakrishnan et al., "Tango: Distributed Data Structures over a Shared L
 Threads: any. The functions keep no state.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from struct import Struct
-from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from microos._base import limits
 from microos._base.encoding.codec import Decoder, encode_in_order
@@ -53,6 +54,7 @@ from microos._base.encoding.hashing import xxh3
 from microos._kernel.storage.tables import JOURNAL_MAX, JournalFile, TableDirectory
 from microos.ring.change import Outcome, apply_change
 from microos.ring.entry import expiry_of, version_to_int
+from microos.ring.increment import CounterValue
 from microos.ring.messages import Increment
 from microos.ring.mirror import POSITION
 
@@ -79,6 +81,8 @@ _MAGIC = b"\xc1journal"
 _TERMINATOR = 0xFF
 _FRAME_START = Struct("<8sI")
 _FRAME_END = Struct("<QB")
+_BODY_OFFSET = _FRAME_START.size
+_END_SIZE = _FRAME_END.size
 _NO_MARKS = bytes(TOUCHED_START)
 
 
@@ -147,7 +151,7 @@ class ScanStop(Enum):
         return self is ScanStop.FENCE or self is ScanStop.BAD_FRAME
 
 
-class Scanned(NamedTuple):
+class Scanned(msgspec.Struct, frozen=True, gc=False):
     """The result of a scan."""
 
     records: list[tuple[bytes, JournalRecord]]
@@ -174,16 +178,17 @@ def scan(file: JournalFile, position: JournalPosition, offset: int) -> Scanned:
     records: list[tuple[bytes, JournalRecord]] = []
     while True:
         data = file.read(offset, READ_SIZE)
+        size = len(data)
         start = 0
-        while start + _FRAME_START.size <= len(data):
+        while (body_start := start + _BODY_OFFSET) <= size:
             magic, length = _FRAME_START.unpack_from(data, start)
-            body_end = start + _FRAME_START.size + length
-            end = body_end + _FRAME_END.size
+            body_end = body_start + length
+            end = body_end + _END_SIZE
             if magic != _MAGIC or end - start > READ_SIZE or offset + end > position.limit:
                 return Scanned(records, offset + start, ScanStop.BAD_FRAME)
-            if end > len(data):
+            if end > size:
                 break
-            body = data[start + _FRAME_START.size : body_end]
+            body = data[body_start:body_end]
             if _FRAME_END.unpack_from(data, body_end) != (xxh3(body), _TERMINATOR):
                 return Scanned(records, offset + start, ScanStop.BAD_FRAME)
             record = _decode_record(body)
@@ -195,8 +200,8 @@ def scan(file: JournalFile, position: JournalPosition, offset: int) -> Scanned:
             start = end
 
         offset += start
-        if len(data) < READ_SIZE:
-            stop = ScanStop.END_OF_FILE if start == len(data) else ScanStop.INCOMPLETE_FRAME
+        if size < READ_SIZE:
+            stop = ScanStop.END_OF_FILE if start == size else ScanStop.INCOMPLETE_FRAME
             return Scanned(records, offset, stop)
 
 
@@ -240,7 +245,7 @@ def fold(
 ) -> tuple[bytes | None, Outcome | None]:
     """Return a key's entry after a record, and the outcome, which is None if the record is void."""
     condition = None
-    if record.is_conditional:
+    if record.increment is not None or record.condition is not None:
         if stored is not None and 0 < expiry_of(stored) <= record.now_ms + 1:
             return stored, None  # Whether it has expired is up to the member.
         if record.condition is not None:
@@ -251,18 +256,54 @@ def fold(
     return entry or stored, outcome
 
 
+def fold_many(stored: bytes | None, records: Sequence[tuple[bytes, JournalRecord]]) -> bytes | None:
+    """Return a key's entry after several of its records, each of which follows its version."""
+    if len(records) > 1 and (entry := _fold_as_sum(stored, records)):
+        return entry
+    for version, record in records:
+        stored, _ = fold(stored, record, version)
+    return stored
+
+
+def _fold_as_sum(
+    stored: bytes | None, records: Sequence[tuple[bytes, JournalRecord]]
+) -> bytes | None:
+    """Fold equal increments in one step, or return None if that might give another entry.
+
+    This only saves time. Every worker that uses a counter has to fold all the others' records.
+    """
+    version, last = records[-1]
+    increment = last.increment
+    if increment is None:
+        return None
+    if increment.ttl_ms and not (increment.keeps_expiry and stored and expiry_of(stored)):
+        return None  # The expiry would depend on the time of each record.
+    now_ms = 0
+    for _, record in records:
+        if record.increment != increment:
+            return None
+        now_ms = max(now_ms, record.now_ms)
+    # If the sum is in range, and isn't void at the latest time, the same goes for each part.
+    total = replace(increment, amount=increment.amount * len(records))
+    entry, outcome = fold(stored, replace(last, now_ms=now_ms, increment=total), version)
+    return entry if isinstance(outcome, CounterValue) else None
+
+
 def fold_all(
     records: Iterable[tuple[bytes, JournalRecord]], look_up: Callable[[bytes], bytes | None]
 ) -> dict[bytes, bytes]:
     """Return the new entries by name. This only looks up what a conditional record needs."""
+    by_name: defaultdict[bytes, list[tuple[bytes, JournalRecord]]] = defaultdict(list)
+    for item in records:
+        by_name[item[1].name].append(item)
+
     changes: dict[bytes, bytes] = {}
-    for version, record in records:
-        stored = changes.get(record.name)
-        if stored is None and record.is_conditional:
-            stored = look_up(record.name)
-        entry, _ = fold(stored, record, version)
+    for name, items in by_name.items():
+        _, first = items[0]
+        stored = look_up(name) if first.is_conditional else None
+        entry = fold_many(stored, items)
         if entry is not None and entry is not stored:
-            changes[record.name] = entry
+            changes[name] = entry
     return changes
 
 

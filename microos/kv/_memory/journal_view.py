@@ -36,6 +36,7 @@ from microos.kv._memory.journal import (
     ScanStop,
     decode_position,
     fold,
+    fold_many,
     frame_of,
     has_marks,
     require_intact,
@@ -248,33 +249,39 @@ class JournalView:
                 if backlog.offset != size:
                     size = backlog.catch_up()
                 count, stored = backlog.fold_key(name, stored)
-            changed, outcome = fold(stored, record, position.version_at(size))
+            version = position.version_at(size)
+            changed, outcome = fold(stored, record, version)
             if changed is stored:
                 return outcome
 
         frame = frame_of(record)
-        if backlog.has_ended or size + len(frame) > position.limit:
+        length = len(frame)
+        if backlog.has_ended or size + length > position.limit:
             backlog.is_full = True
             return None
         backlog.head[touched] = 1
         try:
             end = self._append(backlog.file, frame)
-            if end is None or not backlog.confirm(end - len(frame), end):
+            if end is None or not backlog.confirm(end - length, end):
                 return None
-            start = end - len(frame)
-            version = position.version_at(start)
+            start = end - length
             if not is_conditional:
-                return version_to_int(version)
+                return version_to_int(position.version_at(start))
             if start != size:  # Other records have come in between, and may be for this key.
-                return backlog.outcome_of(version, name, count, stored)
-            backlog.adopt(start, end, record, count, changed)
+                return backlog.outcome_of(position.version_at(start), name, count, stored)
+            backlog.adopt(start, end, version, record, count, changed)
         except TimeoutError:
             raise  # It comes from the application's signal handler.
         except OSError as error:
-            return UncertainError(
+            uncertain = UncertainError(
                 "the write may or may not have taken effect, because the member's file can't be "
                 f"used ({error}); read the key to find out"
             )
+            if not is_conditional:
+                # We don't know where the record is. A retry with this version follows all earlier
+                # writes, and gives way to the record itself and to all later ones.
+                uncertain.facts["version"] = version_to_int(position.version_at(size - 1))
+            return uncertain
         return outcome
 
     def _append(self, file: JournalFile, frame: bytes) -> int | None:
@@ -346,8 +353,7 @@ class _Backlog:
         """Return how many records a key has, and what they make of its entry in the table."""
         count, entry = self._folded.get(name, (0, stored))
         if records := self._records_after(name, count):
-            for version, record in records:
-                entry, _ = fold(entry, record, version)
+            entry = fold_many(entry, records)
             count += len(records)
             self._folded[name] = (count, entry)
         return count, entry
@@ -365,11 +371,16 @@ class _Backlog:
         raise JournalDamagedError
 
     def adopt(
-        self, start: int, end: int, record: JournalRecord, count: int, entry: bytes | None
+        self,
+        start: int,
+        end: int,
+        version: bytes,
+        record: JournalRecord,
+        count: int,
+        entry: bytes | None,
     ) -> None:
         """Add our own record, which has produced `entry`. This only saves reading it back."""
         if self.offset == start:
-            version = self.position.version_at(start)
             self._records.setdefault(record.name, {})[version] = (version, record)
             self._folded[record.name] = (count + 1, entry)
             self.offset = end
@@ -392,8 +403,7 @@ class _Backlog:
         return True
 
     def _was_open_at(self, start: int) -> bool:
-        known = self._marked_offset(start // MARK_SPAN)
-        if known == start or self.offset == start:
+        if self.offset == start or (known := self._marked_offset(start // MARK_SPAN)) == start:
             return True
         # The previous writer is slow, or has been killed, or the segment has ended.
         first = start // MARK_SPAN - MARKS_SEARCHED

@@ -110,7 +110,7 @@ class MirrorReader:
             return None
         owner, table, view, clock_offset = mirror
         span = self._recorder.span("store", span_name, durations=self._durations)
-        if owner != self._owner:
+        if owner is not self._owner:
             self._mirror = None
             return None
 
@@ -131,7 +131,8 @@ class MirrorReader:
                         return None  # Only the owner's clock decides that a key has expired.
                     entries[index] = to_wire(entry, now_ms)
 
-        self._reads.inc(len(names))
+        count = len(names)
+        self._reads.value += count  # Without a call in between, no other thread can run.
         span.end()  # A span that never ends isn't recorded.
         return entries
 
@@ -158,7 +159,7 @@ class MirrorReader:
         if mirror is None:
             return None
         owner, _, view, clock_offset = mirror
-        if owner != self._owner:
+        if owner is not self._owner:
             self._mirror = None
             return None
 
@@ -176,7 +177,7 @@ class MirrorReader:
         if isinstance(outcome, MicroosError):
             span.end(outcome)
         elif outcome is not None:
-            self._writes.inc()
+            self._writes.value += 1
             span.end()
         return outcome
 

@@ -1,19 +1,25 @@
 """A record counts for everyone or for nobody, and damage is never taken for a torn append."""
 
+from random import Random
+
 import pytest
 
 from microos._base import limits
+from microos._base.encoding.codec import encode
 from microos.errors import ConflictError, UncertainError
 from microos.kv._memory.journal import (
     HEAD_SIZE,
     MARK_SPAN,
     JournalDamagedError,
     JournalRecord,
+    fold,
+    fold_many,
     frame_of,
 )
 from microos.kv._memory.journal_view import ENTRY_MAX
-from microos.ring.entry import cost_of, slot_of_name, value_of, version_of
+from microos.ring.entry import cost_of, slot_of_name, value_of, version_of, version_to_int
 from microos.ring.messages import Increment
+from tests.support.seeds import current_seed
 from tests.unit.kv.memory.journals import BUCKET, INCR, NOW_MS, Member, put, put_if, write
 
 KEY = BUCKET + b"key"
@@ -183,6 +189,53 @@ def test_appends_that_keep_raising_are_uncertain_and_then_left_to_the_member():
     outcomes = [write(view, KEY, put(b"1")) for _ in range(3)]
 
     assert [type(each) for each in outcomes] == [UncertainError, UncertainError, type(None)]
+
+
+@pytest.mark.parametrize("is_appended", [False, True])
+def test_the_version_of_an_uncertain_put_is_between_earlier_and_later_writes(
+    is_appended, monkeypatch
+):
+    member = member_with()
+    earlier = write(member.view(), KEY, put(b"1"))
+    kind = type(member.tables.open_journal(member.table.name, 1, HEAD_SIZE))
+    append = kind.append
+
+    def fail(file, frame):
+        if is_appended:
+            append(file, frame)
+        raise OSError("the disk has failed")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(kind, "append", fail)
+        error = write(member.view(), KEY, put(b"2"))
+
+    if is_appended:
+        assert error.facts["version"] < version_to_int(version_of(member.view().read(KEY)))
+    assert earlier < error.facts["version"] < write(member.view(), KEY, put(b"3"))
+
+
+def test_folding_records_together_gives_the_same_entry_as_folding_each():
+    pick = Random(current_seed()).choice
+
+    def increment():
+        return b"", None, Increment(pick([1, -1, 1 << 62]), pick([0, 5]), pick([True, False]))
+
+    def other():
+        value = pick([None, encode("text"), encode(7), encode((1 << 64) - 3)])
+        return put(value, pick([0, 5]))
+
+    for _ in range(2000):
+        usual = increment()
+        operations = [other(), *(pick([usual] * 9 + [increment(), other()]) for _ in range(4))]
+        first, *rest = [
+            (number.to_bytes(16), JournalRecord(1, NOW_MS + pick([0, 1, 2, 6]), KEY, *operation))
+            for number, operation in enumerate(operations, 1)
+        ]
+        stored = expected = pick([None, fold(None, first[1], first[0])[0]])
+        for version, record in rest:
+            expected, _ = fold(expected, record, version)
+
+        assert fold_many(stored, rest) == expected
 
 
 @pytest.mark.parametrize("end", ENDINGS)
