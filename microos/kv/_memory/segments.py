@@ -30,8 +30,8 @@ from microos.ring.replica import Replica
 WANTED_FOR = 60.0
 """Seconds after a worker's last write for which segments are opened."""
 
-EMPTY_SEGMENTS_MAX = 64
-REST = 0.5
+EMPTY_SEGMENTS_MAX = 32
+REST = 1.0
 """After this many empty segments in a row, we open none for this many seconds.
 
 If all writes need the member, such as those of large values, each would otherwise pay for a fence.
