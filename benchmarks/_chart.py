@@ -35,6 +35,12 @@ TABLE_ROWS = {
     # The operation, its claim, and whether the peer is plain Redis rather than the closest one.
     "On one machine": (
         ("Read an in-memory key", "bucket.get.threads", True),
+        ("Write an in-memory key", "bucket.put.threads", True),
+        ("Write it under asyncio", "bucket.put.asyncio", True),
+        ("Write it from four processes", "bucket.put.4", True),
+        ("Increment an in-memory counter", "bucket.incr.threads", True),
+        ("Update a key atomically, against WATCH and MULTI", "bucket.update.threads", True),
+        ("Update it under asyncio", "bucket.update.asyncio", True),
         ("Serve a request that reads a key", "site.get", True),
         ("Render a 5 ms page with a counter and five reads, 4 concurrently", "site.page", True),
         ("Serve a request that writes a key", "site.put", True),
@@ -57,6 +63,12 @@ SECTIONS = {
     "One machine: a Flask site with five gunicorn workers": {
         "bucket.get.threads": "Read, blocking API",
         "bucket.get.asyncio": "Read, asyncio",
+        "bucket.put.threads": "Write, blocking API",
+        "bucket.put.asyncio": "Write, asyncio",
+        "bucket.put.4": "Write, four processes",
+        "bucket.incr.threads": "Increment, blocking API",
+        "bucket.update.threads": "Update, blocking API",
+        "bucket.update.asyncio": "Update, asyncio",
         "site.get": "Request with one read",
         "site.put": "Request with one write",
         "site.incr": "Request with one increment",
