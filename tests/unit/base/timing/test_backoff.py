@@ -63,4 +63,6 @@ def test_no_other_module_implements_exponential_backoff() -> None:
     }
 
     # The election timeout is rounded up to a power of two, which involves no retries.
-    assert found == {"_base/timing/backoff.py", "raft/election.py"}
+    # Old entries must replay with the delays of their own format, whatever ours become.
+    frozen = "_kernel/formats/tasks4/placement.py"
+    assert found == {"_base/timing/backoff.py", "raft/election.py", frozen}
