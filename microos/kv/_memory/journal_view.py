@@ -279,8 +279,11 @@ class JournalView:
             )
             if not is_conditional:
                 # We don't know where the record is. A retry with this version follows all earlier
-                # writes, and gives way to the record itself and to all later ones.
-                uncertain.facts["version"] = version_to_int(position.version_at(size - 1))
+                # writes, and gives way to the record itself and to all later ones. It is
+                # the offset of one of the previous frame's last bytes, and rises with each failure,
+                # or the retry of our next put would count as a duplicate.
+                offset = min(size - MARK_SPAN + 1 + self._stalls, size - 1)
+                uncertain.facts["version"] = version_to_int(position.version_at(offset))
             return uncertain
         return outcome
 

@@ -214,6 +214,20 @@ def test_the_version_of_an_uncertain_put_is_between_earlier_and_later_writes(
     assert earlier < error.facts["version"] < write(member.view(), KEY, put(b"3"))
 
 
+def test_the_retry_of_a_later_uncertain_put_is_not_taken_for_that_of_an_earlier_one(monkeypatch):
+    member = member_with(b"1")
+    view = member.view()
+
+    def fail(file, frame):
+        raise OSError("the disk has failed")
+
+    kind = type(member.tables.open_journal(member.table.name, 1, HEAD_SIZE))
+    monkeypatch.setattr(kind, "append", fail)
+    first, second = (write(view, KEY, put(value)) for value in (b"2", b"3"))
+
+    assert first.facts["version"] < second.facts["version"]
+
+
 def test_folding_records_together_gives_the_same_entry_as_folding_each():
     pick = Random(current_seed()).choice
 
