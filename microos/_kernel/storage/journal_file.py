@@ -21,7 +21,7 @@ FILE_SYSTEMS = (b"ext2", b"ext3", b"ext4", b"xfs", b"tmpfs", b"overlay")
 """Where journals work. A network file system doesn't order appends, and on a copy-on-write one, a
 store to the mapped head is fatal when the disk is full."""
 
-REFUSALS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EBADF)
+REJECTIONS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EBADF)
 """The errors of a write that hasn't happened. Any other may come after the data is in the file,
 from a failing disk or from the application's signal handler."""
 
@@ -53,7 +53,7 @@ class AppendedFile:
             try:
                 size = os.write(self._descriptor, data)
             except OSError as error:
-                if error.errno not in REFUSALS:
+                if error.errno not in REJECTIONS:
                     raise
                 raise AppendError(error.errno, error.strerror) from error
             if size < len(data):

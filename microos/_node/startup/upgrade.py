@@ -134,7 +134,7 @@ def _require_all_decoded(converter: Converter) -> None:
 async def _require_right_secret(
     disk: Disk, identity: DirectoryIdentity, keys: StoredKeys, secret: str | None
 ) -> None:
-    """Format 1's secrets can only be converted now, so a wrong key would lose them for good."""
+    """Format 1's secrets can only be converted now, so a wrong key would lose them permanently."""
     if identity.format != 1 or keys.encrypted_again or not keys.unreadable:
         return
     # The marker alone isn't enough, because it promises that the old secret brings them back.

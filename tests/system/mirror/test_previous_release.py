@@ -79,7 +79,7 @@ def test_its_worker_cannot_read_a_table_that_lacks_the_writes_in_place(tmp_path:
             lambda: colors.put("sky", "blue", timeout=TIMEOUT) and in_place(node, "writes"),
             "a write in place",
         )
-        header, refusal = subprocess.check_output(
+        header, rejection = subprocess.check_output(
             [sys.executable, "-c", READ],
             cwd=tmp_path,
             env={**os.environ, "PYTHONPATH": str(release)},
@@ -87,5 +87,5 @@ def test_its_worker_cannot_read_a_table_that_lacks_the_writes_in_place(tmp_path:
             timeout=120.0,
         ).splitlines()
 
-    assert "from a later release" in refusal
+    assert "from a later release" in rejection
     assert header == "None"  # Even if it were let in, it would take the table for a draft.
