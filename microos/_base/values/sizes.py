@@ -109,7 +109,7 @@ def _size_of_one(value: Any, shape: Shape, room: int, known: _Known) -> int:
 def _size_of_column(values: list[Any], declared: Shape, room: int, known: _Known) -> int:
     """Return the size of what is inside distinct values of one class."""
     first = values[0]
-    cls = type(first)  # Not `isinstance`, which would evaluate Django's lazy objects.
+    cls: Any = type(first)  # Not `isinstance`, which would evaluate Django's lazy objects.
     shape = declared.unwrapped
     if shape.kind == "union":
         shape = member_for(first, shape) or ANY

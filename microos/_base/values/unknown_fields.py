@@ -466,7 +466,7 @@ def _places(before: _Part, after: _Part, origins: dict[_Part, _Part]) -> dict[_P
         new.id is None and new.value is not origins[new].value for new in news if new in origins
     ):
         return {}
-    places = {}
+    places: dict[_Part, int] = {}
     for items in (olds, news):
         count = 0
         for item in items:

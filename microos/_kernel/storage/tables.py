@@ -33,8 +33,9 @@ class JournalFile(Protocol):
     Appends and `extend` have one order. A reader may see the first part of an append in progress.
     """
 
-    head: memoryview
-    """The first bytes of the file, which all processes share and may change."""
+    @property
+    def head(self) -> memoryview:
+        """The first bytes of the file, which all processes share and may change."""
 
     def append(self, data: bytes) -> int:
         """Add to the file, and return the offset at which `data` ends, or raise `AppendError`.

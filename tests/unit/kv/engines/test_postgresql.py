@@ -154,7 +154,7 @@ async def test_a_user_who_may_not_create_the_table_is_told_what_to_run(database:
         assert await hits.incr("k") == 1
         sql(database, f"REVOKE INSERT ON microos_keys FROM {user}")
         with pytest.raises(RejectedError, match="permission denied"):
-            await hits.incr("k")
+            await hits.incr("new")
 
 
 def test_the_table_is_created_after_an_outage_but_never_replaced(database: str) -> None:
