@@ -58,6 +58,7 @@ class Rivals:
             SCHEDULER_LABEL: identity.election,
             "claims": identity.claims_text.encode()[: limits.LABEL_LENGTH].decode(errors="ignore"),
             "entries": _digest(sorted(self._functions.items())),
+            "count": str(len(self._functions)),
             "details": _digest(sorted(map(_details_of, app.conf.beat_schedule.items()))),
             "code": _digest((str(folder_of(app)), sorted(app.tasks))),
             "tasks": "".join(sample_task_names(app.tasks)),
@@ -127,6 +128,11 @@ class Rivals:
         return bool(ours - theirs and theirs - ours) and not share_most_tasks(ours, theirs)
 
     def _has_other_details(self, rival: Mapping[str, str]) -> bool:
+        # All of our entries run. Unless the rival has more, it is the one that loses any, and can
+        # name them. `doctor` shows only one complaint, which mustn't be our vaguer one.
+        has_other_entries = rival.get("entries") != self.labels["entries"]
+        if has_other_entries and int(rival.get("count", "0")) <= len(self._functions):
+            return False
         # Workers with the same code differ if it picks a random minute, or passes the host's name.
         # On Celery too, only the values that beat has picked would count.
         return all(rival.get(label) != self.labels[label] for label in ("details", "code"))
